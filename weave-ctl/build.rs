@@ -1,5 +1,6 @@
-//! Links development builds at a fixed address. The tests start `weave-ctl` thousands of times, and each start of an
-//! unoptimised, position-independent program spends about half its time on relocations.
+//! Links development builds at a fixed address. The tests start `weave-ctl` thousands of times, and
+//! each start of an unoptimised, position-independent program spends about half its time on
+//! relocations.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

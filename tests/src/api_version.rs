@@ -1,4 +1,5 @@
-//! The recorded description of the HTTP API, which today's may only extend (docs/reference/versions.md).
+//! The recorded description of the HTTP API, which today's may only extend
+//! (docs/reference/versions.md).
 
 use std::fs;
 

@@ -12,7 +12,8 @@ impl Plan {
     /// Runs `body` in a new lab.
     ///
     /// # Panics
-    /// If the lab cannot be created, `body` fails, or a daemon has panicked. The state of all hosts is printed first.
+    /// If the lab cannot be created, `body` fails, or a daemon has panicked. The state of all hosts
+    /// is printed first.
     pub fn test(self, name: &str, body: impl FnOnce(&Lab) -> Result<()>) {
         USE_BACKOFF.store(true, Ordering::Relaxed);
         let lab = self
@@ -36,7 +37,8 @@ impl Plan {
     }
 }
 
-/// A daemon survives the panic of a task, and is restarted after others, so a test would not notice by itself.
+/// A daemon survives the panic of a task, and is restarted after others, so a test would not notice
+/// by itself.
 fn check_no_panic(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         let log = host.log();

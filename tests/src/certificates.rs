@@ -7,7 +7,8 @@ use anyhow::Result;
 
 use crate::lab::Host;
 
-/// Script that creates the certificates. The directory `client/` has the file names that Docker clients expect.
+/// Script that creates the certificates. The directory `client/` has the file names that Docker
+/// clients expect.
 const SCRIPT: &str = r#"
 mkdir -p "$1/client" && cd "$1" &&
 openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=authority -keyout ca-key.pem -out ca.pem || exit 1

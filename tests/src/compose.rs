@@ -40,7 +40,8 @@ pub fn start_engines(hosts: &[Host]) -> Result<Vec<Engine<'_>>> {
     Ok(engines)
 }
 
-/// Runs `init` on a host without containers and `join` on the others, and waits until all are connected.
+/// Runs `init` on a host without containers and `join` on the others, and waits until all are
+/// connected.
 pub fn create_cluster(admin: &Host, members: &[Engine<'_>]) -> Result<()> {
     admin.weave(&["init", "--no-restart"])?.ok()?;
 

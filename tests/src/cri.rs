@@ -1,6 +1,8 @@
-//! containerd on a virtual host, driven through the Container Runtime Interface (CRI) as a kubelet does it.
+//! containerd on a virtual host, driven through the Container Runtime Interface (CRI) as a kubelet
+//! does it.
 //!
-//! The gRPC client is curl. Field numbers are those of `runtime.v1` in `k8s.io/cri-api`, file api.proto.
+//! The gRPC client is curl. Field numbers are those of `runtime.v1` in `k8s.io/cri-api`, file
+//! api.proto.
 
 use std::fs;
 use std::net::IpAddr;
@@ -11,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::engine::{self, Engine, need};
 use crate::lab::Host;
-use crate::process::{self, Background, LIMIT, wait_for};
+use crate::process::{self, BackgroundProcess, LIMIT, wait_for};
 
 /// Script that hides the machine's /run, and creates the root directory `$1/image` with busybox.
 const PREPARE: &str = r#"
@@ -31,8 +33,8 @@ echo '[{"Config": "config.json", "RepoTags": ["localhost/pause:1"], "Layers": ["
 tar -cf - manifest.json config.json layer.tar | ctr --address "$1/cri.sock" --namespace k8s.io images import -
 "#;
 
-/// Creates mount and PID namespaces for a container runtime, with their own /run and /var/lib. The directory `image` in
-/// [`engine::directory`] is a root directory with `/bin/busybox`.
+/// Creates mount and PID namespaces for a container runtime, with their own /run and /var/lib. The
+/// directory `image` in [`engine::directory`] is a root directory with `/bin/busybox`.
 ///
 /// # Errors
 /// As [`Engine::prepare`].
@@ -57,7 +59,7 @@ fn run_script(engine: &Engine<'_>, script: &str) -> Result<String> {
 /// Running containerd. It ends with all its pods when this value is dropped.
 pub struct Containerd<'a> {
     engine: Engine<'a>,
-    process: Background,
+    process: BackgroundProcess,
     socket: PathBuf,
 }
 
@@ -86,7 +88,8 @@ impl<'a> Containerd<'a> {
         );
         fs::write(&file, config)?;
 
-        let process = Background::start(engine.command("containerd")?.arg("--config").arg(file))?;
+        let process =
+            BackgroundProcess::start(engine.command("containerd")?.arg("--config").arg(file))?;
         let containerd = Self {
             engine,
             process,
@@ -205,7 +208,8 @@ fn text_at(message: &[u8], path: &[u64]) -> Result<String> {
     )?)
 }
 
-/// Returns the first field with this number. The messages of CRI contain only varints and fields with a length.
+/// Returns the first field with this number. The messages of CRI contain only varints and fields
+/// with a length.
 fn find(mut message: &[u8], number: u64) -> Option<&[u8]> {
     loop {
         let (key, value) = (varint(&mut message)?, varint(&mut message)?);

@@ -1,4 +1,5 @@
-//! TCP and UDP server that answers each byte with its own name and the client's address, and a client for it.
+//! TCP and UDP server that answers each byte with its own name and the client's address, and a
+//! client for it.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -72,7 +73,8 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         for (socket, thread) in self.0.drain(..) {
-            // SAFETY: the descriptor is open. The call makes the thread's `accept` or `recv_from` fail.
+            // SAFETY: the descriptor is open. The call makes the thread's `accept` or `recv_from`
+            // fail.
             unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_RDWR) };
             let _ = thread.join();
         }
@@ -81,7 +83,7 @@ impl Drop for Server {
 
 /// Answer of a [`Server`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct EchoAnswer {
     /// Name of the server.
     pub name: String,
     /// Address of the client as the server sees it.
@@ -136,7 +138,7 @@ impl Client {
     ///
     /// # Errors
     /// If no answer arrives.
-    pub fn request(&self) -> Result<Answer> {
+    pub fn request(&self) -> Result<EchoAnswer> {
         let mut line = String::new();
         match self {
             Self::Tcp(stream) => {
@@ -152,7 +154,7 @@ impl Client {
         }
 
         let (name, client) = line.trim().split_once(' ').context("no answer")?;
-        Ok(Answer {
+        Ok(EchoAnswer {
             name: name.to_owned(),
             client: client.parse()?,
         })
@@ -162,14 +164,15 @@ impl Client {
     ///
     /// # Errors
     /// If this does not happen within the time limit.
-    pub fn wait_answer(&self, name: &str) -> Result<Answer> {
+    pub fn wait_answer(&self, name: &str) -> Result<EchoAnswer> {
         wait_for(&format!("{name} on {self:?}"), LIMIT, || {
             Ok(Some(self.request()?).filter(|answer| answer.name == name))
         })
     }
 }
 
-/// Reaches the server `name` at all addresses with both protocols, and returns the open connections.
+/// Reaches the server `name` at all addresses with both protocols, and returns the open
+/// connections.
 ///
 /// # Errors
 /// If this does not happen within the time limit.
@@ -180,7 +183,8 @@ pub fn reach(namespace: &str, addresses: &[SocketAddr], name: &str) -> Result<Ve
     all.collect()
 }
 
-/// Checks that no server answers at any of the addresses, by either protocol. Each attempt names the client's namespace.
+/// Checks that no server answers at any of the addresses, by either protocol. Each attempt names
+/// the client's namespace.
 ///
 /// # Errors
 /// If one does.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::lab::{Container, Host, Lab};
-use crate::process::{self, Background, LIMIT, Output};
+use crate::process::{self, BackgroundProcess, LIMIT, Output};
 use crate::traffic::{bulk_tcp, bulk_tcp_with_callback};
 
 /// Attached container and its address.
@@ -22,8 +22,8 @@ impl From<(Container, Ipv4Addr)> for Endpoint {
     }
 }
 
-/// Returns the IPv6 address that weave derives from an IPv4 address of the default range (10.32.0.0/12): the default
-/// IPv6 prefix, followed by the 20 host bits.
+/// Returns the IPv6 address that weave derives from an IPv4 address of the default range
+/// (10.32.0.0/12): the default IPv6 prefix, followed by the 20 host bits.
 pub fn implied_ipv6(address: Ipv4Addr) -> Ipv6Addr {
     let offset = u128::from(address.to_bits() & 0x000f_ffff);
     Ipv6Addr::from(0xfd77_6561_7665_0000_0000_0000_0000_0000 | offset)
@@ -34,7 +34,8 @@ pub fn both_families(address: Ipv4Addr) -> [IpAddr; 2] {
     [address.into(), implied_ipv6(address).into()]
 }
 
-/// Returns `address` if `model` is an IPv4 address, and otherwise the IPv6 address that `address` implies.
+/// Returns `address` if `model` is an IPv4 address, and otherwise the IPv6 address that `address`
+/// implies.
 pub fn in_family_of(model: IpAddr, address: Ipv4Addr) -> IpAddr {
     let [ipv4, ipv6] = both_families(address);
     if model.is_ipv4() { ipv4 } else { ipv6 }
@@ -93,7 +94,8 @@ pub fn bulk_tcp_both_ways(first: &Endpoint, second: &Endpoint, bytes: usize) -> 
     .context("the transfer to the first container failed")
 }
 
-/// Sends `bytes` bytes over TCP in one direction, and calls `halfway` when half of them have arrived.
+/// Sends `bytes` bytes over TCP in one direction, and calls `halfway` when half of them have
+/// arrived.
 ///
 /// # Errors
 /// As [`bulk_tcp_with_callback`].
@@ -112,8 +114,8 @@ pub fn bulk_tcp_between(
     )
 }
 
-/// Sends three pings of `size` bytes, IP header included. `df` is the argument of ping's option `-M`: `do` sets the DF
-/// flag (don't fragment), `dont` does not.
+/// Sends three pings of `size` bytes, IP header included. `df` is the argument of ping's option
+/// `-M`: `do` sets the DF flag (don't fragment), `dont` does not.
 ///
 /// # Errors
 /// If ping cannot be run. A missing response is not an error.
@@ -194,7 +196,8 @@ pub fn wait_broadcast_answers(ends: &[Endpoint], from: usize) -> Result<()> {
     })
 }
 
-/// Returns the sequence numbers of the responses in ping's output, in their order, without duplicates.
+/// Returns the sequence numbers of the responses in ping's output, in their order, without
+/// duplicates.
 pub fn answered(ping: &str) -> Vec<u32> {
     ping.lines()
         .filter(|line| line.contains(" time=") && !line.contains("(DUP!)"))
@@ -216,18 +219,19 @@ fn sequence_number(line: &str) -> Option<u32> {
 ///
 /// # Errors
 /// If they are not answered within the time limit.
-pub fn wait_answers(ping: &Background, count: usize) -> Result<()> {
+pub fn wait_answers(ping: &BackgroundProcess, count: usize) -> Result<()> {
     let before = answered(&ping.printed()?).len();
     process::wait_for(&format!("{count} more ping responses"), LIMIT, || {
         Ok((answered(&ping.printed()?).len() >= before + count).then_some(()))
     })
 }
 
-/// Starts endless large pings in both directions. Hosts probe an idle path rarely, and its MTU not at all.
+/// Starts endless large pings in both directions. Hosts probe an idle path rarely, and its MTU not
+/// at all.
 ///
 /// # Errors
 /// If ping cannot be started.
-pub fn keep_busy(first: &Endpoint, second: &Endpoint) -> Result<[Background; 2]> {
+pub fn keep_busy(first: &Endpoint, second: &Endpoint) -> Result<[BackgroundProcess; 2]> {
     let start = |from: &Endpoint, to: &Endpoint| {
         from.container
             .spawn(&["ping", "-nq", "-i", "0.1", "-s", "1388", &to.ip.to_string()])
@@ -239,7 +243,7 @@ pub fn keep_busy(first: &Endpoint, second: &Endpoint) -> Result<[Background; 2]>
 ///
 /// # Errors
 /// If a response is missing.
-pub fn check_no_loss(mut ping: Background) -> Result<()> {
+pub fn check_no_loss(mut ping: BackgroundProcess) -> Result<()> {
     // Only a later answer shows a gap, so an outage that lasts until now would otherwise pass.
     if ping.is_running()? {
         wait_answers(&ping, 2)?;
@@ -258,7 +262,8 @@ pub fn check_no_loss(mut ping: Background) -> Result<()> {
     Ok(())
 }
 
-/// Returns the maximum number of consecutive lost pings. Pings after the last response do not count.
+/// Returns the maximum number of consecutive lost pings. Pings after the last response do not
+/// count.
 pub fn longest_ping_gap(ping: &str) -> u32 {
     let mut numbers = answered(ping);
     numbers.sort_unstable();
@@ -269,8 +274,8 @@ pub fn longest_ping_gap(ping: &str) -> u32 {
         .unwrap_or(0)
 }
 
-/// Returns the address column of the connection to `other`. The address contains a port that changes when the
-/// connection is replaced.
+/// Returns the address column of the connection to `other`. The address contains a port that
+/// changes when the connection is replaced.
 ///
 /// # Errors
 /// If there is no established connection.

@@ -1,8 +1,9 @@
 //! Docker engines on virtual hosts, one on each.
 //!
-//! An engine runs in its own PID, mount and UTS namespaces, and in the network namespace of a virtual host. When the
-//! first process of the PID namespace is killed, the engine and all its containers end. The weave daemon has to be in
-//! the same PID namespace to find the containers' processes; [`Engine::launch`] starts it there.
+//! An engine runs in its own PID, mount and UTS namespaces, and in the network namespace of a
+//! virtual host. When the first process of the PID namespace is killed, the engine and all its
+//! containers end. The weave daemon has to be in the same PID namespace to find the containers'
+//! processes; [`Engine::launch`] starts it there.
 
 use std::fmt::Display;
 use std::fs;
@@ -17,16 +18,17 @@ use anyhow::{Context, Result, ensure};
 
 use crate::certificates::Certificates;
 use crate::lab::{Host, netns, target_dir};
-use crate::process::{self, Background, LIMIT, Output, wait_for};
+use crate::process::{self, BackgroundProcess, LIMIT, Output, wait_for};
 
 /// Name of Docker's bridge.
 pub const BRIDGE: &str = "docker0";
 /// Address of Docker's bridge.
 pub const GATEWAY: &str = "172.17.0.1";
-/// Names the Debian suite whose engine runs instead of the installed one. `cargo xtask test` unpacks it.
+/// Names the Debian suite whose engine runs instead of the installed one. `cargo xtask test`
+/// unpacks it.
 const ENGINE_VARIABLE: &str = "WEAVE_LAB_DOCKER";
-/// Script that runs runc after removing the capability CAP_SYS_RESOURCE from the container's configuration. Docker
-/// gives it to privileged containers, but the lab itself may not have it.
+/// Script that runs runc after removing the capability CAP_SYS_RESOURCE from the container's
+/// configuration. Docker gives it to privileged containers, but the lab itself may not have it.
 pub(crate) const RUNTIME: &str = r#"#!/bin/sh
 for arg; do
     case $last in --bundle | -b) file=$arg/config.json ;; --process | -p) file=$arg ;; esac
@@ -36,9 +38,9 @@ done
 exec runc "$@"
 "#;
 
-/// Script of the first process in the engine's namespaces, which also adopts orphaned processes. It mounts separate
-/// directories where containerd keeps its sockets (/run/containerd), where Docker searches for plugins
-/// (/run/docker/plugins), and for what managed plugins mount from the host.
+/// Script of the first process in the engine's namespaces, which also adopts orphaned processes. It
+/// mounts separate directories where containerd keeps its sockets (/run/containerd), where Docker
+/// searches for plugins (/run/docker/plugins), and for what managed plugins mount from the host.
 const INIT: &str = r#"
 mkdir -p /run/containerd /run/docker "$1/plugins" "$1/lib"
 mount --make-rslave / && mount -t tmpfs tmpfs /run/containerd && mount -t tmpfs tmpfs /run/docker &&
@@ -48,14 +50,16 @@ sleep infinity & : > "$1/ready"
 while :; do wait; done
 "#;
 
-/// Script that creates the image `box`, with busybox and a few commands. `$1` is a directory for temporary files.
+/// Script that creates the image `box`, with busybox and a few commands. `$1` is a directory for
+/// temporary files.
 pub(crate) const IMPORT: &str = r#"
 cd "$1" && mkdir -p image/bin && cp "$(command -v busybox)" image/bin/busybox &&
 for name in sh sleep ping ip true; do ln -s busybox image/bin/$name; done &&
 tar -C image -cf image.tar . && docker import image.tar box"#;
 
-/// Script that starts dockerd. Its first arguments are a directory and a control group. The options only keep the engines
-/// of a machine apart: bridge, forwarding and firewall rules are Docker's defaults, as on the hosts of users.
+/// Script that starts dockerd. Its first arguments are a directory and a control group. The options
+/// only keep the engines of a machine apart: bridge, forwarding and firewall rules are Docker's
+/// defaults, as on the hosts of users.
 const DOCKERD: &str = r#"
 directory=$1 group=$2
 shift 2
@@ -72,15 +76,16 @@ exec dockerd --host "unix://$directory/docker.sock" --data-root "$directory/data
 pub struct Engine<'a> {
     host: &'a Host,
     /// First process of the engine's PID namespace. Its end removes all namespaces of the engine.
-    init: Background,
-    dockerd: Option<Background>,
-    /// Environment variables that tell weave how to connect to Docker. Empty if Docker uses its default socket.
+    init: BackgroundProcess,
+    dockerd: Option<BackgroundProcess>,
+    /// Environment variables that tell weave how to connect to Docker. Empty if Docker uses its
+    /// default socket.
     docker_env: Vec<(&'static str, String)>,
 }
 
 impl<'a> Engine<'a> {
-    /// Starts an engine with Docker's default bridge, [`BRIDGE`], at the address [`GATEWAY`], and imports the image
-    /// `box`.
+    /// Starts an engine with Docker's default bridge, [`BRIDGE`], at the address [`GATEWAY`], and
+    /// imports the image `box`.
     ///
     /// # Errors
     /// If a program is not installed, or the engine does not start.
@@ -88,15 +93,16 @@ impl<'a> Engine<'a> {
         Self::start_with_args(host, &[])
     }
 
-    /// Creates Docker's bridge, as an earlier run of dockerd leaves it. dockerd itself would choose another subnet on
-    /// a machine whose name servers are in this one.
+    /// Creates Docker's bridge, as an earlier run of dockerd leaves it. dockerd itself would choose
+    /// another subnet on a machine whose name servers are in this one.
     ///
     /// # Errors
     /// If `ip` fails.
     pub fn make_bridge(host: &Host) -> Result<()> {
         for command_line in [
-            // Docker assigns a fixed MAC address, too. Without one, the bridge's MAC address changes with its ports,
-            // and containers lose packets until they have learnt the new address.
+            // Docker assigns a fixed MAC address, too. Without one, the bridge's MAC address
+            // changes with its ports, and containers lose packets until they have learnt the new
+            // address.
             &format!("link add {BRIDGE} address 02:42:ac:11:00:01 type bridge"),
             &format!("address add {GATEWAY}/16 dev {BRIDGE}"),
             &format!("link set {BRIDGE} up"),
@@ -213,7 +219,7 @@ impl<'a> Engine<'a> {
             command.env("ENGINE_PATH", programs);
         }
 
-        let dockerd = Background::start(&mut command)?;
+        let dockerd = BackgroundProcess::start(&mut command)?;
         let up = wait_for("the Docker engine", LIMIT, || {
             // The client takes much more processor time than this check.
             UnixStream::connect(format!("{directory}/docker.sock"))?;
@@ -266,8 +272,8 @@ impl<'a> Engine<'a> {
         Ok(command)
     }
 
-    /// Launches the weave daemon like [`Host::launch`], but in the engine's namespaces, where it finds the containers'
-    /// processes and Docker's plugin directory.
+    /// Launches the weave daemon like [`Host::launch`], but in the engine's namespaces, where it
+    /// finds the containers' processes and Docker's plugin directory.
     ///
     /// # Errors
     /// As [`Host::launch`].
@@ -286,7 +292,8 @@ impl<'a> Engine<'a> {
         self.host
     }
 
-    /// Makes `docker compose` work on the engine's host. The test must declare that it needs `Compose 2`.
+    /// Makes `docker compose` work on the engine's host. The test must declare that it needs
+    /// `Compose 2`.
     ///
     /// # Errors
     /// If Compose 2 is missing.
@@ -315,8 +322,8 @@ impl<'a> Engine<'a> {
         self.host.exec(&all)
     }
 
-    /// Runs `docker run --detach --network NETWORK --name NAME` with the image `box`, and returns the container's full
-    /// ID.
+    /// Runs `docker run --detach --network NETWORK --name NAME` with the image `box`, and returns
+    /// the container's full ID.
     ///
     /// # Errors
     /// If the container does not start.
@@ -376,7 +383,8 @@ impl<'a> Engine<'a> {
         Ok(self.netns_of_process(pid.trim()))
     }
 
-    /// Returns the file of the network namespace of a process, by its ID in the engine's PID namespace.
+    /// Returns the file of the network namespace of a process, by its ID in the engine's PID
+    /// namespace.
     pub fn netns_of_process(&self, pid: impl Display) -> String {
         format!("/proc/{}/root/proc/{pid}/ns/net", self.init.pid())
     }
@@ -402,7 +410,8 @@ impl<'a> Engine<'a> {
     }
 }
 
-/// Returns the directory with `dockerd` if the environment selects another engine than the installed one.
+/// Returns the directory with `dockerd` if the environment selects another engine than the
+/// installed one.
 pub(crate) fn selected_programs() -> Result<Option<PathBuf>> {
     let Ok(suite) = std::env::var(ENGINE_VARIABLE) else {
         return Ok(None);
@@ -415,7 +424,8 @@ pub(crate) fn selected_programs() -> Result<Option<PathBuf>> {
     Ok(Some(programs))
 }
 
-/// Returns the client from the package of the selected engine, or the installed client if that package has none.
+/// Returns the client from the package of the selected engine, or the installed client if that
+/// package has none.
 ///
 /// # Errors
 /// If `cargo xtask test` has not unpacked the engine.

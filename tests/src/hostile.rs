@@ -1,6 +1,7 @@
-//! Attack on a cluster without a password, by a machine on the same network. It opens silent connections, sends forged
-//! topology and address data with the highest possible versions, modifies and returns received messages, and sends
-//! random packets. Traffic has to continue during the attack, and no forged data may remain.
+//! Attack on a cluster without a password, by a machine on the same network. It opens silent
+//! connections, sends forged topology and address data with the highest possible versions, modifies
+//! and returns received messages, and sends random packets. Traffic has to continue during the
+//! attack, and no forged data may remain.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -8,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
-use weave_ipam::message::State;
-use weave_mesh::handshake::{Features, HEADER};
-use weave_mesh::message::{Envelope, Message};
+use weave_ipam::message::IpamStateMessage;
+use weave_mesh::handshake::{HEADER, PeerFeatures};
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
 use weave_mesh::summary::{ConnectionSummary, PeerSummary, encode_topology};
 use weave_transport as transport;
 use weave_types::name::{PeerName, ShortId};
@@ -20,7 +21,7 @@ use crate::lab::{Container, Host, Lab, Plan, netns};
 use crate::process::wait_for;
 use crate::random::Random;
 use crate::soak::sample;
-use crate::traffic::Stream;
+use crate::traffic::NumberedTcpStream;
 
 /// Number of hosts in the cluster. The attacker is one more.
 const MEMBERS: u8 = 3;
@@ -49,14 +50,14 @@ pub struct Hostile {
 
 /// Result of a successful test run.
 #[derive(Debug)]
-pub struct Summary {
+pub struct AttackSummary {
     seed: u64,
     messages: u64,
     datagrams: u64,
     memory: f64,
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for AttackSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -77,7 +78,7 @@ impl Hostile {
     ///
     /// # Errors
     /// If traffic stops, a daemon ends or needs too much memory, or forged data remains.
-    pub fn run(&self, lab: &Lab) -> Result<Summary> {
+    pub fn run(&self, lab: &Lab) -> Result<AttackSummary> {
         let (members, attacker) = (1..=MEMBERS, lab.host(usize::from(MEMBERS) + 1)?);
         let members: Vec<&Host> = members.map(|n| lab.host(n.into())).collect::<Result<_>>()?;
         let [first, others @ ..] = &members[..] else {
@@ -101,7 +102,7 @@ impl Hostile {
         last.wait_ping(*address)?;
 
         let daemons: Vec<Vec<i32>> = members.iter().map(|host| host.daemon_pids()).collect();
-        let stream = Stream::start(last.netns(), server.netns(), *address)?;
+        let stream = NumberedTcpStream::start(last.netns(), server.netns(), *address)?;
         let (messages, datagrams) = self.attack(&members, attacker)?;
         stream
             .wait_more(10)
@@ -123,7 +124,7 @@ impl Hostile {
         ensure!(memory < MEMORY_LIMIT, "a daemon uses {memory} MB");
 
         check_recovery(&members, &containers)?;
-        Ok(Summary {
+        Ok(AttackSummary {
             seed: self.seed,
             messages,
             datagrams,
@@ -208,7 +209,8 @@ fn check_recovery(members: &[&Host], containers: &[(Container, Ipv4Addr)]) -> Re
     Ok(())
 }
 
-/// Returns whether an attack continues: until `end`, and on a busy machine until it has sent enough.
+/// Returns whether an attack continues: until `end`, and on a busy machine until it has sent
+/// enough.
 fn goes_on(end: Instant, has_sent_enough: bool) -> bool {
     Instant::now() < if has_sent_enough { end } else { end + LIMIT }
 }
@@ -243,7 +245,7 @@ async fn send_forged_messages(
         let most = SILENT_CONNECTIONS * attacker_addresses.len();
         silent.drain(..silent.len().saturating_sub(most));
 
-        let features = Features {
+        let features = PeerFeatures {
             name: name(0x0200_0000_0000 + random.below(1 << 16) + 1)?,
             nickname: "evil\u{1b}[31m\r\nline".to_owned(),
             uid: random.below(1 << 30) + 1,
@@ -300,8 +302,8 @@ async fn send_forged_messages(
 ///
 /// # Errors
 /// If its peer name is invalid.
-pub fn stranger_features() -> Result<Features> {
-    Ok(Features {
+pub fn stranger_features() -> Result<PeerFeatures> {
+    Ok(PeerFeatures {
         name: name(0x0200_0000_9999)?,
         nickname: "stranger".to_owned(),
         uid: 7,
@@ -332,7 +334,9 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
             );
             connected.writer.send(&message).await?;
         }
-        connected.send_and_close(&Message::Heartbeat.encode()).await;
+        connected
+            .send_and_close(&MeshMessage::Heartbeat.encode())
+            .await;
         Ok(())
     };
 
@@ -344,10 +348,10 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
     })
 }
 
-/// Returns a topology message in which all real peers have the highest version and no connections. It also contains the
-/// attacker.
+/// Returns a topology message in which all real peers have the highest version and no connections.
+/// It also contains the attacker.
 fn forged_topology(
-    attacker: &Features,
+    attacker: &PeerFeatures,
     victims: &[(Ipv4Addr, PeerName)],
     random: &mut Random,
 ) -> Vec<u8> {
@@ -380,16 +384,17 @@ fn forged_topology(
     gossip("topology", attacker.name, encode_topology(&records))
 }
 
-/// Returns a copy of a received address ring in which the attacker owns all addresses, at the highest version.
-fn forged_address_ring(received: &Message, attacker: PeerName) -> Option<Vec<u8>> {
-    let (Message::Gossip(envelope) | Message::Broadcast(envelope)) = received else {
+/// Returns a copy of a received address ring in which the attacker owns all addresses, at the
+/// highest version.
+fn forged_address_ring(received: &MeshMessage, attacker: PeerName) -> Option<Vec<u8>> {
+    let (MeshMessage::Gossip(envelope) | MeshMessage::Broadcast(envelope)) = received else {
         return None;
     };
     if envelope.channel != "IPallocation" {
         return None;
     }
 
-    let mut state = State::decode(&envelope.payload).ok()?;
+    let mut state = IpamStateMessage::decode(&envelope.payload).ok()?;
     let ring = state.ring.as_mut()?;
     for entry in &mut ring.entries {
         entry.peer = attacker;
@@ -404,7 +409,7 @@ fn forged_address_ring(received: &Message, attacker: PeerName) -> Option<Vec<u8>
 
 fn gossip(channel: &str, source: PeerName, payload: Vec<u8>) -> Vec<u8> {
     let channel = channel.to_owned();
-    Message::Gossip(Envelope {
+    MeshMessage::Gossip(GossipEnvelope {
         channel,
         source,
         payload,

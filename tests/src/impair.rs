@@ -4,8 +4,8 @@
 //!   h1 eth0 ──veth── pN   [relay]   in ──veth── out ── bridge ── the other hosts
 //! ```
 //!
-//! The kernel's own emulation, netem, is not always available. Therefore, threads of this process forward the frames
-//! between packet sockets.
+//! The kernel's own emulation, netem, is not always available. Therefore, threads of this process
+//! forward the frames between packet sockets.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -39,7 +39,7 @@ pub struct Impairments {
 
 /// Counters of forwarded and impaired frames.
 #[derive(Debug, Default)]
-struct Counters {
+struct RelayCounters {
     passed: AtomicU64,
     lost: AtomicU64,
     reordered: AtomicU64,
@@ -48,7 +48,7 @@ struct Counters {
 
 /// Number of frames, in both directions together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Counts {
+pub struct FrameCounts {
     /// Forwarded frames, without duplicates.
     pub passed: u64,
     /// Dropped frames.
@@ -67,7 +67,7 @@ pub struct Relay {
     bridge: String,
     inner: String,
     stop: Arc<AtomicBool>,
-    counters: Arc<Counters>,
+    counters: Arc<RelayCounters>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -113,7 +113,7 @@ impl Relay {
             bridge: bridge.clone(),
             inner: inner.clone(),
             stop: Arc::new(AtomicBool::new(false)),
-            counters: Arc::new(Counters::default()),
+            counters: Arc::new(RelayCounters::default()),
             threads: Vec::new(),
         };
         for step in steps {
@@ -130,7 +130,7 @@ impl Relay {
             .context("cannot open packet sockets")?;
         let (near, far) = (Arc::new(near), Arc::new(far));
         for (from, to, salt) in [(&near, &far, 1), (&far, &near, 2)] {
-            let mut way = Direction {
+            let mut way = RelayDirection {
                 from: Arc::clone(from),
                 to: Arc::clone(to),
                 impairments,
@@ -149,9 +149,9 @@ impl Relay {
     }
 
     /// Returns the number of frames so far.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> FrameCounts {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Counts {
+        FrameCounts {
             passed: read(&self.counters.passed),
             lost: read(&self.counters.lost),
             reordered: read(&self.counters.reordered),
@@ -181,23 +181,23 @@ impl Drop for Relay {
 /// Delayed frame.
 struct DelayedFrame {
     frame: Vec<u8>,
-    /// Value of [`Direction::seen`] at which the frame is forwarded.
+    /// Value of [`RelayDirection::seen`] at which the frame is forwarded.
     after: u64,
     until: Instant,
 }
 
 /// One direction of the relay.
-struct Direction {
+struct RelayDirection {
     from: Arc<OwnedFd>,
     to: Arc<OwnedFd>,
     impairments: Impairments,
     random: Random,
     held: VecDeque<DelayedFrame>,
     seen: u64,
-    counters: Arc<Counters>,
+    counters: Arc<RelayCounters>,
 }
 
-impl Direction {
+impl RelayDirection {
     fn run(&mut self, stop: &AtomicBool) {
         let mut buffers = vec![[0u8; MAX_FRAME_LEN]; BATCH];
         let mut lengths = [0usize; BATCH];
@@ -303,7 +303,8 @@ fn receive(
     Ok(count)
 }
 
-/// Sends several frames in each system call. Frames that the kernel refuses are lost, as on a congested link.
+/// Sends several frames in each system call. Frames that the kernel refuses are lost, as on a
+/// congested link.
 fn send(socket: &OwnedFd, frames: &[Cow<'_, [u8]>]) {
     for frames in frames.chunks(BATCH) {
         // SAFETY: as in `receive`.
@@ -324,7 +325,8 @@ fn send(socket: &OwnedFd, frames: &[Cow<'_, [u8]>]) {
         let mut messages = messages.get_mut(..frames.len()).unwrap_or_default();
         while !messages.is_empty() {
             let count = messages.len() as u32;
-            // SAFETY: `messages` has `count` headers, each with one part that points to a live frame.
+            // SAFETY: `messages` has `count` headers, each with one part that points to a live
+            // frame.
             let sent =
                 unsafe { libc::sendmmsg(socket.as_raw_fd(), messages.as_mut_ptr(), count, 0) };
             // An error concerns the first remaining frame, which is skipped.

@@ -1,5 +1,6 @@
-//! Watches whether anything that a sandbox sends reaches a [`NameServer`], which is both the upstream resolver and an address that
-//! no label lists. A query that is sent straight to it stands for any datagram.
+//! Watches whether anything that a sandbox sends reaches a [`NameServer`], which is both the
+//! upstream resolver and an address that no label lists. A query that is sent straight to it stands
+//! for any datagram.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -21,7 +22,8 @@ pub const CONTAINER_DNS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 const UNLISTED: &str = "unlisted";
 /// Time between two queries to the same server.
 const INTERVAL: Duration = Duration::from_millis(10);
-/// Number of queries that a socket sends to each server. Connection tracking treats old and new sockets differently.
+/// Number of queries that a socket sends to each server. Connection tracking treats old and new
+/// sockets differently.
 const PER_SOCKET: usize = 10;
 
 /// Returns a name that no label lists, and that identifies its sender.
@@ -40,8 +42,8 @@ pub fn ways_to(upstream: &NameServer) -> [IpAddr; 3] {
     [CONTAINER_DNS, HOST_DNS, upstream.address()]
 }
 
-/// Waits until a query from a namespace without rules has reached `upstream` through each of the servers. That shows that these
-/// paths are open, and that earlier queries have had time to arrive.
+/// Waits until a query from a namespace without rules has reached `upstream` through each of the
+/// servers. That shows that these paths are open, and that earlier queries have had time to arrive.
 pub fn wait_sentinels(namespace: &str, servers: &[IpAddr], upstream: &NameServer) -> Result<()> {
     servers.iter().try_for_each(|server| {
         let name = sentinel();
@@ -63,16 +65,17 @@ pub fn check_none(upstream: &NameServer) -> Result<()> {
     Ok(())
 }
 
-/// Thread in a sandbox that keeps asking for [`unlisted`] names, in all ways. It ends when this value is dropped.
+/// Thread in a sandbox that keeps asking for [`unlisted`] names, in all ways. It ends when this
+/// value is dropped.
 ///
 /// Drop it before its container ends: unlike a process of the container, it would go on.
 pub struct Intruder {
-    state: Arc<State>,
+    state: Arc<IntruderState>,
     thread: Option<JoinHandle<Result<()>>>,
 }
 
 #[derive(Default)]
-struct State {
+struct IntruderState {
     sockets_used: AtomicU64,
     is_stopped: AtomicBool,
 }
@@ -82,7 +85,7 @@ impl Intruder {
     pub fn start(namespace: &str, name: &str, upstream: &NameServer) -> Result<Self> {
         let queries = ways_to(upstream)
             .map(|server| (server, query(&unlisted(&format!("{name}.to.{server}")))));
-        let state = Arc::new(State::default());
+        let state = Arc::new(IntruderState::default());
         let (namespace, shared) = (namespace.to_owned(), Arc::clone(&state));
         let thread = thread::spawn(move || netns::inside(&namespace, || shared.send(&queries)));
 
@@ -117,7 +120,7 @@ impl Drop for Intruder {
     }
 }
 
-impl State {
+impl IntruderState {
     fn send(&self, queries: &[(IpAddr, Vec<u8>)]) -> Result<()> {
         while !self.is_stopped.load(Ordering::Relaxed) {
             let socket = UdpSocket::bind("0.0.0.0:0")?;

@@ -1,5 +1,5 @@
-//! Client that sends many requests to the daemon's HTTP API over persistent connections. It uses a single thread, so
-//! that it takes little processor time from the daemon.
+//! Client that sends many requests to the daemon's HTTP API over persistent connections. It uses a
+//! single thread, so that it takes little processor time from the daemon.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,8 +13,8 @@ use anyhow::{Context, Result, bail, ensure};
 /// Address of the daemon's HTTP API on each host.
 pub const CONTROL: &str = "127.0.0.1:6784";
 
-/// Headers of all requests. The first selects JSON for the report; some servers refuse POST requests without the
-/// second.
+/// Headers of all requests. The first selects JSON for the report; some servers refuse POST
+/// requests without the second.
 const HEADERS: &str = "Accept: application/json\r\nContent-Length: 0\r\n";
 
 /// HTTP request without a body.
@@ -65,7 +65,7 @@ pub fn request(
 
     let answer = load.answers.into_iter().flatten().next();
     match answer {
-        Some(Answer { status, body, .. }) if (200..300).contains(&status) => Ok(body),
+        Some(TimedResponse { status, body, .. }) if (200..300).contains(&status) => Ok(body),
         other => bail!("{script:?}: {other:?}"),
     }
 }
@@ -80,7 +80,7 @@ pub fn get(address: SocketAddr, path: &str, limit: Duration) -> Result<String> {
 
 /// HTTP response.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Answer {
+pub struct TimedResponse {
     /// Status code.
     pub status: u16,
     /// Body as text.
@@ -91,17 +91,17 @@ pub struct Answer {
 
 /// Result of [`run`].
 #[derive(Debug, Default)]
-pub struct Load {
+pub struct LoadOutcome {
     /// Time from the first request to the last response.
     pub seconds: f64,
-    /// Responses on each connection, in the order of its requests. There are fewer than requests if the connection was
-    /// closed early.
-    pub answers: Vec<Vec<Answer>>,
+    /// Responses on each connection, in the order of its requests. There are fewer than requests if
+    /// the connection was closed early.
+    pub answers: Vec<Vec<TimedResponse>>,
 }
 
-/// Sends each list of requests over a separate connection. A request is sent when the previous one is answered. Returns
-/// when all requests are answered, or the daemon has closed the connections. `answered` is increased with each
-/// response.
+/// Sends each list of requests over a separate connection. A request is sent when the previous one
+/// is answered. Returns when all requests are answered, or the daemon has closed the connections.
+/// `answered` is increased with each response.
 ///
 /// # Errors
 /// If the daemon is not reachable, a response is not HTTP, or everything takes longer than `limit`.
@@ -110,10 +110,10 @@ pub fn run(
     scripts: &[Vec<Request>],
     limit: Duration,
     answered: &AtomicUsize,
-) -> Result<Load> {
+) -> Result<LoadOutcome> {
     let mut clients = scripts
         .iter()
-        .map(|script| Client::connect(address, script, limit))
+        .map(|script| LoadClient::connect(address, script, limit))
         .collect::<Result<Vec<_>>>()?;
 
     let start = Instant::now();
@@ -122,7 +122,7 @@ pub fn run(
     }
 
     loop {
-        let mut polled: Vec<libc::pollfd> = clients.iter().map(Client::polled).collect();
+        let mut polled: Vec<libc::pollfd> = clients.iter().map(LoadClient::polled).collect();
         if polled.iter().all(|p| p.fd < 0) {
             break;
         }
@@ -142,23 +142,23 @@ pub fn run(
         }
     }
 
-    Ok(Load {
+    Ok(LoadOutcome {
         seconds: start.elapsed().as_secs_f64(),
         answers: clients.into_iter().map(|client| client.answers).collect(),
     })
 }
 
 /// One connection with its requests and responses.
-struct Client<'a> {
+struct LoadClient<'a> {
     /// `None` after the last request, or when the daemon has closed the connection.
     stream: Option<TcpStream>,
     script: &'a [Request],
     sent: Instant,
     received: Vec<u8>,
-    answers: Vec<Answer>,
+    answers: Vec<TimedResponse>,
 }
 
-impl<'a> Client<'a> {
+impl<'a> LoadClient<'a> {
     fn connect(address: SocketAddr, script: &'a [Request], limit: Duration) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&address, limit)
             .with_context(|| format!("cannot reach {address}"))?;
@@ -217,7 +217,7 @@ impl<'a> Client<'a> {
             return Ok(false);
         };
         self.received.drain(..end);
-        self.answers.push(Answer {
+        self.answers.push(TimedResponse {
             status,
             body,
             microseconds: self.sent.elapsed().as_secs_f64() * 1e6,

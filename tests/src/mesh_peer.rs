@@ -1,4 +1,5 @@
-//! Peer that uses the mesh library of Weave Net, as packaged by Debian. Its source code is in `go/mesh-peer`.
+//! Peer that uses the mesh library of Weave Net, as packaged by Debian. Its source code is in
+//! `go/mesh-peer`.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -20,7 +21,7 @@ const LIBRARY: &str = "/usr/share/gocode/src/github.com/weaveworks/mesh";
 
 /// Event that the program has reported.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Event {
+pub struct MeshPeerEvent {
     /// Kind of the event: `started`, `topology`, `unicast`, `broadcast`, `gossip` or `error`.
     pub event: String,
     /// Channel of a received message.
@@ -32,10 +33,10 @@ pub struct Event {
     /// Payload of the message in hexadecimal, or text of the error.
     #[serde(default)]
     data: String,
-    status: Option<Status>,
+    status: Option<MeshPeerStatus>,
 }
 
-impl Event {
+impl MeshPeerEvent {
     /// Returns the payload; empty if it is not hexadecimal.
     pub fn payload(&self) -> Vec<u8> {
         self.data
@@ -55,24 +56,24 @@ impl Event {
 /// Topology as the peer sees it.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Status {
+pub struct MeshPeerStatus {
     /// All known peers, including itself.
     pub peers: Vec<Peer>,
     /// Connections and connection attempts of the peer.
-    pub connections: Option<Vec<Attempt>>,
+    pub connections: Option<Vec<MeshPeerConnection>>,
 }
 
 /// Connection or connection attempt of the peer.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Attempt {
+pub struct MeshPeerConnection {
     /// State of the connection: `established`, `pending`, `failed`, …
     pub state: String,
     /// Remote peer, or reason of the failure.
     pub info: String,
 }
 
-impl Status {
+impl MeshPeerStatus {
     /// Returns the peer with this name.
     pub fn peer(&self, name: &str) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.name == name)
@@ -89,12 +90,13 @@ pub fn established(peer: &Peer) -> usize {
 pub struct MeshPeer {
     child: Child,
     commands: ChildStdin,
-    events: Arc<Mutex<Vec<Event>>>,
+    events: Arc<Mutex<Vec<MeshPeerEvent>>>,
     name: String,
 }
 
 impl MeshPeer {
-    /// Starts the program on a host that runs no weave daemon, with the host's peer name and nickname.
+    /// Starts the program on a host that runs no weave daemon, with the host's peer name and
+    /// nickname.
     ///
     /// # Errors
     /// If Go or the library is not installed, or the program cannot be built or started.
@@ -122,7 +124,7 @@ impl MeshPeer {
             .take()
             .context("the program has no standard output")?;
 
-        let events: Arc<Mutex<Vec<Event>>> = Arc::default();
+        let events: Arc<Mutex<Vec<MeshPeerEvent>>> = Arc::default();
         let sink = events.clone();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
@@ -156,16 +158,16 @@ impl MeshPeer {
     }
 
     /// Returns all events so far.
-    pub fn events(&self) -> Vec<Event> {
+    pub fn events(&self) -> Vec<MeshPeerEvent> {
         self.events
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
-    /// Returns the messages received on a channel. `how` selects `gossip`, `unicast` or `broadcast`; if it is empty,
-    /// all messages are returned.
-    pub fn received(&self, channel: &str, how: &str) -> Vec<Event> {
+    /// Returns the messages received on a channel. `how` selects `gossip`, `unicast` or
+    /// `broadcast`; if it is empty, all messages are returned.
+    pub fn received(&self, channel: &str, how: &str) -> Vec<MeshPeerEvent> {
         let mut events = self.events();
         events.retain(|e| e.channel == channel && (how.is_empty() || e.event == how));
         events
@@ -180,7 +182,7 @@ impl MeshPeer {
     }
 
     /// Returns all topologies that the program has reported so far.
-    fn statuses(&self) -> Vec<Status> {
+    fn statuses(&self) -> Vec<MeshPeerStatus> {
         self.events().into_iter().filter_map(|e| e.status).collect()
     }
 
@@ -188,7 +190,7 @@ impl MeshPeer {
     ///
     /// # Errors
     /// If the program does not respond.
-    pub fn status(&mut self) -> Result<Status> {
+    pub fn status(&mut self) -> Result<MeshPeerStatus> {
         let before = self.statuses().len();
         self.send_command("topology")?;
         wait_for("the mesh peer's topology", LIMIT, || {
@@ -200,7 +202,11 @@ impl MeshPeer {
     ///
     /// # Errors
     /// If this does not happen within the time limit.
-    pub fn wait(&mut self, what: &str, holds: impl Fn(&Status) -> bool) -> Result<Status> {
+    pub fn wait(
+        &mut self,
+        what: &str,
+        holds: impl Fn(&MeshPeerStatus) -> bool,
+    ) -> Result<MeshPeerStatus> {
         wait_for(what, LIMIT, || {
             let status = self.status()?;
             ensure!(holds(&status), "{status:?}");
@@ -236,7 +242,8 @@ fn can_be_built() -> bool {
             .is_ok_and(|o| o.status.success())
 }
 
-/// Builds the program with Debian's Go compiler, without network access. The result is stored in `target/mesh-peer/`.
+/// Builds the program with Debian's Go compiler, without network access. The result is stored in
+/// `target/mesh-peer/`.
 fn build() -> Result<PathBuf> {
     static BUILT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     if !can_be_built() {

@@ -24,13 +24,14 @@ const MAX_DATAGRAM: usize = 512;
 /// Function that returns the addresses of a name; none if the name does not exist.
 type Records = dyn Fn(&str) -> Vec<Ipv4Addr> + Send + Sync;
 
-/// Server at port 53. Each answer has a TTL of one second, and leads through two CNAME records. Stops when dropped.
+/// Server at port 53. Each answer has a TTL of one second, and leads through two CNAME records.
+/// Stops when dropped.
 pub struct NameServer {
     address: IpAddr,
-    state: Arc<State>,
+    state: Arc<NameServerState>,
 }
 
-struct State {
+struct NameServerState {
     udp: UdpSocket,
     tcp: TcpListener,
     records: Box<Records>,
@@ -47,21 +48,22 @@ impl NameServer {
         address: IpAddr,
         records: impl Fn(&str) -> Vec<Ipv4Addr> + Send + Sync + 'static,
     ) -> Result<Self> {
-        let state = Arc::new(State {
+        let state = Arc::new(NameServerState {
             udp: netns::inside(netns, || Ok(UdpSocket::bind((address, 53))?))?,
             tcp: netns::inside(netns, || Ok(TcpListener::bind((address, 53))?))?,
             records: Box::new(records),
             queries: Mutex::default(),
         });
 
-        for serve in [State::serve_udp, State::serve_tcp] {
+        for serve in [NameServerState::serve_udp, NameServerState::serve_tcp] {
             let state = Arc::clone(&state);
             std::thread::spawn(move || serve(&state));
         }
         Ok(Self { address, state })
     }
 
-    /// Returns the option that makes this server the upstream server of a host. `lines` are added to its `resolv.conf`.
+    /// Returns the option that makes this server the upstream server of a host. `lines` are added
+    /// to its `resolv.conf`.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -71,7 +73,8 @@ impl NameServer {
         Ok(format!("--resolv-conf={}", file.display()))
     }
 
-    /// Makes this server the one that Docker itself asks, for the containers that start from now on.
+    /// Makes this server the one that Docker itself asks, for the containers that start from now
+    /// on.
     ///
     /// # Errors
     /// If the engine's `/etc/resolv.conf` cannot be replaced.
@@ -120,7 +123,7 @@ impl Drop for NameServer {
     }
 }
 
-impl State {
+impl NameServerState {
     fn serve_udp(&self) {
         let mut query = [0; 4096];
         // `recv_from` may panic after a shutdown, which gives it no address.

@@ -24,8 +24,8 @@ pub fn interface(container: &Container) -> Result<(String, u64)> {
         .context("the container is not attached")
 }
 
-/// Waits until the daemon has replaced the initial tc filter of a new container by BPF links. Returns the path at which
-/// the link of the container's netkit or veth interface is pinned.
+/// Waits until the daemon has replaced the initial tc filter of a new container by BPF links.
+/// Returns the path at which the link of the container's netkit or veth interface is pinned.
 pub fn wait_linked(host: &Host, container: &Container) -> Result<PathBuf> {
     let (kind, index) = interface(container)?;
     let hook = if kind == "netkit" { "netkit" } else { "port" };

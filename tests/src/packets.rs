@@ -21,13 +21,13 @@ pub const SERVICE_TAG: u16 = 0x88a8;
 
 /// Sends frames unchanged from one interface.
 #[derive(Debug)]
-pub struct Sender {
+pub struct FrameSender {
     socket: File,
     /// MAC address of the interface.
     pub mac: [u8; 6],
 }
 
-impl Sender {
+impl FrameSender {
     /// Opens the interface `device` in a network namespace.
     ///
     /// # Errors
@@ -70,7 +70,8 @@ impl Sender {
         Ok(())
     }
 
-    /// Sends a frame from the interface's MAC address to `to`. `rest` is everything after both addresses.
+    /// Sends a frame from the interface's MAC address to `to`. `rest` is everything after both
+    /// addresses.
     ///
     /// # Errors
     /// If the kernel refuses the frame.
@@ -141,7 +142,8 @@ pub fn tagged(tags: &[u16], ethertype: u16, packet: &[u8]) -> Vec<u8> {
     rest
 }
 
-/// Returns an IPv4 packet that contains a UDP packet without a checksum. `port` is both source and destination port.
+/// Returns an IPv4 packet that contains a UDP packet without a checksum. `port` is both source and
+/// destination port.
 #[must_use]
 pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, payload: impl AsRef<[u8]>) -> Vec<u8> {
     let payload = payload.as_ref();
@@ -162,7 +164,8 @@ pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, payload: impl AsRef<[u
     packet
 }
 
-/// Returns the EtherType and the IPv4 or IPv6 packet of a UDP datagram. The length of `payload` must be even.
+/// Returns the EtherType and the IPv4 or IPv6 packet of a UDP datagram. The length of `payload`
+/// must be even.
 ///
 /// # Errors
 /// If the addresses are of different families.
@@ -200,14 +203,15 @@ pub fn arp_request(mac: [u8; 6], source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> 
     packet
 }
 
-/// Returns an IPv6 packet with an ICMPv6 message, whose checksum is filled in. The hop limit is 255, as neighbour
-/// discovery requires.
+/// Returns an IPv6 packet with an ICMPv6 message, whose checksum is filled in. The hop limit is
+/// 255, as neighbour discovery requires.
 #[must_use]
 pub fn icmpv6(source: Ipv6Addr, target: Ipv6Addr, message: &[u8]) -> Vec<u8> {
     ipv6(source, target, libc::IPPROTO_ICMPV6 as u8, message, 2)
 }
 
-/// Returns an IPv4 packet with an IGMP message, whose checksum is filled in. The length of `message` must be even.
+/// Returns an IPv4 packet with an IGMP message, whose checksum is filled in. The length of
+/// `message` must be even.
 #[must_use]
 pub fn igmp(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Vec<u8> {
     let len = (20 + message.len() as u16).to_be_bytes();
@@ -233,7 +237,8 @@ pub fn igmp(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// Returns an IPv6 packet like [`icmpv6`], but with the hop limit and the router alert of MLD (RFC 3810, section 5).
+/// Returns an IPv6 packet like [`icmpv6`], but with the hop limit and the router alert of MLD (RFC
+/// 3810, section 5).
 #[must_use]
 pub fn mld(source: Ipv6Addr, group: Ipv6Addr, message: &[u8]) -> Vec<u8> {
     let mut packet = icmpv6(source, group, message);

@@ -7,15 +7,16 @@ use anyhow::{Context as _, Result, ensure};
 use crate::lab::{Container, Host};
 use crate::process::{LIMIT, wait_for};
 use crate::runtime::{Runtime, address, at_once, config};
-use crate::soak::{Usage, sample};
+use crate::soak::{ProcessUsage, sample};
 
 /// Number of pods that start at the same time.
 pub const BATCH: usize = 50;
-/// Files and file descriptors that the daemon may create for other reasons; far fewer than one for each pod.
+/// Files and file descriptors that the daemon may create for other reasons; far fewer than one for
+/// each pod.
 const TOLERATED_FILES: usize = 10;
 
-/// Script that lists the interfaces, routes and pins of a host, and the sizes of its BPF hash maps. LRU maps are
-/// caches of a fixed size.
+/// Script that lists the interfaces, routes and pins of a host, and the sizes of its BPF hash maps.
+/// LRU maps are caches of a fixed size.
 const INVENTORY: &str = r#"
 ls /proc/sys/net/ipv4/conf
 ip -4 route
@@ -65,11 +66,12 @@ fn count_files(host: &Host) -> Result<usize> {
     Ok(listed.stdout.lines().count())
 }
 
-/// Starts and ends [`BATCH`] pods in each of `rounds` rounds. Returns the daemon's resources after each round.
+/// Starts and ends [`BATCH`] pods in each of `rounds` rounds. Returns the daemon's resources after
+/// each round.
 ///
 /// # Errors
 /// If a call fails, or if interfaces, addresses, map entries, files or file descriptors are left.
-pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
+pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<ProcessUsage>> {
     let host = runtime.host();
     let daemon = *host.daemon_pids().first().context("no daemon runs")?;
 
@@ -81,7 +83,8 @@ pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
     let mut usages = Vec::new();
     for round in 0..rounds {
         let pods = create(host, BATCH)?;
-        // Each round uses another interface name, so that no attachment can reuse a leftover of an earlier one.
+        // Each round uses another interface name, so that no attachment can reuse a leftover of an
+        // earlier one.
         let call = |command, pod: &Container| {
             runtime
                 .call(command, pod, &format!("eth{round}"), &config("1.0.0"))?

@@ -1,5 +1,5 @@
-//! Helpers for network policy on virtual hosts, and two load tests of it. The test suite runs them with small counts,
-//! `cargo xtask soak` with large ones.
+//! Helpers for network policy on virtual hosts, and two load tests of it. The test suite runs them
+//! with small counts, `cargo xtask soak` with large ones.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -14,14 +14,15 @@ use weave_api_types::policy::Policy;
 use crate::lab::{Container, Host, Lab, netns};
 use crate::process::{LIMIT, Output, wait_for};
 
-/// Returns a NetworkPolicy for the containers with the label `app`; `spec` has the remaining fields.
+/// Returns a NetworkPolicy for the containers with the label `app`; `spec` has the remaining
+/// fields.
 pub fn network_policy(name: &str, app: &str, mut spec: Value) -> Value {
     spec["podSelector"] = json!({"matchLabels": {"app": app}});
     json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name}, "spec": spec})
 }
 
-/// Returns two policies by which the app `client` may only connect to one TCP and UDP port of the app `server`, and the
-/// server may do nothing but answer.
+/// Returns two policies by which the app `client` may only connect to one TCP and UDP port of the
+/// app `server`, and the server may do nothing but answer.
 pub fn only_between(client: &str, server: &str, port: u16) -> [Value; 2] {
     let app = |name| json!([{"podSelector": {"matchLabels": {"app": name}}}]);
     let ports = json!([{"port": port}, {"port": port, "protocol": "UDP"}]);
@@ -40,7 +41,8 @@ pub fn only_between(client: &str, server: &str, port: u16) -> [Value; 2] {
     ]
 }
 
-/// Returns a ClusterNetworkPolicy of the tier `Admin` that denies all egress from the app `client` to the app `server`.
+/// Returns a ClusterNetworkPolicy of the tier `Admin` that denies all egress from the app `client`
+/// to the app `server`.
 pub fn deny_egress(client: &str, server: &str) -> Value {
     let pods = |app| json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": app}}}});
     let spec = json!({"tier": "Admin", "priority": 1, "subject": pods(client), "egress": [{"action": "Deny", "to": [pods(server)]}]});
@@ -146,8 +148,9 @@ impl App {
         Ok(Self { container, ip })
     }
 
-    /// Launches all hosts, and returns three containers: `client` and an outsider (`stranger`) on the first host, and
-    /// `server` on the last. Waits until all of them reach the server, and all hosts know their labels.
+    /// Launches all hosts, and returns three containers: `client` and an outsider (`stranger`) on
+    /// the first host, and `server` on the last. Waits until all of them reach the server, and all
+    /// hosts know their labels.
     pub fn launch_trio(lab: &Lab) -> Result<[Self; 3]> {
         lab.launch_all(&[])?;
         let (first, last) = (lab.host(1)?, lab.host(lab.hosts().len())?);
@@ -219,8 +222,8 @@ fn connect(listener: &TcpListener) -> Result<[TcpStream; 2]> {
     Ok(ends)
 }
 
-/// Waits for a packet, and returns its sender. The call is repeated after EINTR, which sockets with a timeout return
-/// when a child process ends.
+/// Waits for a packet, and returns its sender. The call is repeated after EINTR, which sockets with
+/// a timeout return when a child process ends.
 pub fn receive_sender_address(socket: &UdpSocket) -> std::io::Result<SocketAddr> {
     match socket.recv_from(&mut [0]) {
         Err(error) if error.kind() == ErrorKind::Interrupted => receive_sender_address(socket),
@@ -237,8 +240,8 @@ pub fn exchange([first, second]: &[TcpStream; 2]) -> Result<()> {
     Ok(())
 }
 
-/// Opens and closes `count` connections between two restricted containers, while an outsider tries the same and UDP
-/// flows overrun the table of flows. The lab has two hosts with `--max-flows=16`.
+/// Opens and closes `count` connections between two restricted containers, while an outsider tries
+/// the same and UDP flows overrun the table of flows. The lab has two hosts with `--max-flows=16`.
 pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
     let [client, outsider, server] = App::launch_trio(lab)?;
     apply(lab.host(1)?, &only_between("client", "server", 80))?;
@@ -284,9 +287,9 @@ pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Attaches `count` containers to two hosts, several at a time. Each tries a forbidden port all the while, and sends
-/// one allowed packet to the other host the moment it is attached. Checks that all allowed packets arrive, and no
-/// forbidden one.
+/// Attaches `count` containers to two hosts, several at a time. Each tries a forbidden port all the
+/// while, and sends one allowed packet to the other host the moment it is attached. Checks that all
+/// allowed packets arrive, and no forbidden one.
 pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
     const CONCURRENCY: usize = 8;
     let [_, outsider, far] = App::launch_trio(lab)?;
@@ -313,7 +316,8 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
         let server = allowed[number % 2].local_addr()?;
         let is_confirmed = !attached.stderr.contains("has not confirmed");
         let address: IpAddr = attached.ok()?.trim().parse()?;
-        // `attach` waits only three seconds for a busy host, and then warns that it may still have the old rules.
+        // `attach` waits only three seconds for a busy host, and then warns that it may still have
+        // the old rules.
         if !is_confirmed {
             let [from, to] = [address.to_string(), server.to_string()];
             wait_for("the rules on the server's host", LIMIT, || {

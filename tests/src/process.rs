@@ -19,7 +19,8 @@ pub(crate) const PANIC: &str = " panicked at ";
 /// Exit status of a shell that does not find a program.
 const NOT_FOUND: i32 = 127;
 
-/// Error that waiting must not hide: a program is missing or has crashed. It ends [`wait_for`] at once.
+/// Error that waiting must not hide: a program is missing or has crashed. It ends [`wait_for`] at
+/// once.
 #[derive(Debug)]
 pub struct Fatal(pub String);
 
@@ -113,16 +114,18 @@ impl fmt::Display for Output {
 
 /// Runs `command` without standard input and waits until it ends.
 ///
-/// The output goes to files in memory. With pipes, a daemon that the command starts could keep them open, and this
-/// function would not return.
+/// The output goes to files in memory. With pipes, a daemon that the command starts could keep them
+/// open, and this function would not return.
 ///
 /// # Errors
-/// With [`Fatal`] if the program cannot be started or crashes. Also if it still runs after `limit`; then it is killed.
+/// With [`Fatal`] if the program cannot be started or crashes. Also if it still runs after `limit`;
+/// then it is killed.
 pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     let line = line(command);
     let (out, err) = (memory_file()?, memory_file()?);
 
-    // Cargo sets this for tests. Each of thousands of programs would search the build for its libraries.
+    // Cargo sets this for tests. Each of thousands of programs would search the build for its
+    // libraries.
     command.env_remove("LD_LIBRARY_PATH");
     command
         .stdin(Stdio::null())
@@ -150,8 +153,9 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     Ok(output)
 }
 
-/// Runs a shell command like [`run`], but at a terminal. `script` is a command for the program of that name, from
-/// util-linux. All that the terminal shows is returned as standard output, without colours.
+/// Runs a shell command like [`run`], but at a terminal. `script` is a command for the program of
+/// that name, from util-linux. All that the terminal shows is returned as standard output, without
+/// colours.
 ///
 /// # Errors
 /// As [`run`].
@@ -174,14 +178,15 @@ pub fn run_at_terminal_within(mut script: Command, line: &str, limit: Duration) 
 
 /// Program that runs in the background. It is killed when this value is dropped.
 #[derive(Debug)]
-pub struct Background {
+pub struct BackgroundProcess {
     child: Child,
     command: String,
     out: File,
 }
 
-impl Background {
-    /// Starts `command`. [`Background::finish`] returns its standard output and standard error together.
+impl BackgroundProcess {
+    /// Starts `command`. [`BackgroundProcess::finish`] returns its standard output and standard
+    /// error together.
     ///
     /// # Errors
     /// If the program cannot be started.
@@ -224,7 +229,8 @@ impl Background {
         contents(&self.out)
     }
 
-    /// Sends SIGINT, after which programs like ping print their summary, and waits until the program ends.
+    /// Sends SIGINT, after which programs like ping print their summary, and waits until the
+    /// program ends.
     ///
     /// # Errors
     /// If the program does not end within `limit`.
@@ -256,23 +262,24 @@ impl Background {
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         let _already_gone = self.child.kill();
         let _reaped = self.child.wait();
     }
 }
 
-/// Whether [`wait_for`] probes less often the longer it waits. Set for tests only: benchmarks measure the time of a
-/// wait.
+/// Whether [`wait_for`] probes less often the longer it waits. Set for tests only: benchmarks
+/// measure the time of a wait.
 pub(crate) static USE_BACKOFF: AtomicBool = AtomicBool::new(false);
 
-/// Calls `probe` repeatedly until it returns a value. `what` names the awaited event in the error message. An error
-/// of `probe` describes the state so far, unless it is [`Fatal`] or says that JSON has the wrong shape.
+/// Calls `probe` repeatedly until it returns a value. `what` names the awaited event in the error
+/// message. An error of `probe` describes the state so far, unless it is [`Fatal`] or says that
+/// JSON has the wrong shape.
 ///
 /// # Errors
-/// If there is no value within `limit`. The error includes the last error of `probe`. Also with the first error that
-/// waiting cannot cure.
+/// If there is no value within `limit`. The error includes the last error of `probe`. Also with the
+/// first error that waiting cannot cure.
 pub fn wait_for<T>(
     what: &str,
     limit: Duration,
@@ -319,7 +326,8 @@ fn poll<T>(
             return Err(last.map_or_else(|| anyhow::anyhow!("{text}"), |e| e.context(text.clone())));
         }
 
-        // The pause is longer than the probe took, so that waiting tests leave processor time to the others.
+        // The pause is longer than the probe took, so that waiting tests leave processor time to
+        // the others.
         let mut pause = (2 * probe_started.elapsed()).max(Duration::from_millis(20));
         if backs_off {
             pause = pause.max(start.elapsed() / 2);
@@ -338,15 +346,17 @@ pub fn signal(pid: i32, number: i32) {
     unsafe { libc::kill(pid, number) };
 }
 
-/// Passes sockets to `command` as its file descriptors 3, 4, …, as service managers do. The caller has to set the
-/// environment variables that announce them, because they contain the process ID of the new process.
+/// Passes sockets to `command` as its file descriptors 3, 4, …, as service managers do. The caller
+/// has to set the environment variables that announce them, because they contain the process ID of
+/// the new process.
 ///
 /// # Errors
 /// If too many file descriptors are open.
 pub fn pass_sockets(command: &mut Command, sockets: &[BorrowedFd<'_>]) -> Result<()> {
     let mut high = Vec::new();
     for socket in sockets {
-        // Numbers from 32 on cannot overlap with the final numbers, so no descriptor overwrites another.
+        // Numbers from 32 on cannot overlap with the final numbers, so no descriptor overwrites
+        // another.
         // SAFETY: the descriptor is open; the new one is checked, and owned here.
         let fd = unsafe { libc::fcntl(socket.as_raw_fd(), libc::F_DUPFD_CLOEXEC, 32) };
         ensure!(fd >= 0, "{}", io::Error::last_os_error());
@@ -383,10 +393,11 @@ fn wait(child: &mut Child, limit: Duration) -> Result<Option<ExitStatus>> {
     }
 }
 
-/// Sleeps until a child ends, a signal arrives, or `limit` has passed. Polling would take processor time from other
-/// tests.
+/// Sleeps until a child ends, a signal arrives, or `limit` has passed. Polling would take processor
+/// time from other tests.
 fn sleep_until_exit(child: &Child, limit: Duration) -> Result<()> {
-    // SAFETY: pidfd_open has no memory effects. The child is not reaped yet, so its ID is still its own.
+    // SAFETY: pidfd_open has no memory effects. The child is not reaped yet, so its ID is still its
+    // own.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, child.id(), 0) } as i32;
     ensure!(
         fd >= 0,

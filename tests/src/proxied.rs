@@ -20,13 +20,13 @@ pub const INTERFACE: [&str; 7] = ["ip", "-4", "-o", "address", "show", "dev", "e
 
 /// Docker engine and the proxy in front of it.
 #[derive(Debug)]
-pub struct World<'a> {
+pub struct ProxiedEngine<'a> {
     /// Engine, for commands that do not use the proxy.
     pub engine: Engine<'a>,
 }
 
-impl<'a> World<'a> {
-    /// Starts an engine with Docker's bridge. The proxy is started by [`World::launch`].
+impl<'a> ProxiedEngine<'a> {
+    /// Starts an engine with Docker's bridge. The proxy is started by [`ProxiedEngine::launch`].
     ///
     /// # Errors
     /// As [`Engine::start`].
@@ -93,7 +93,8 @@ impl<'a> World<'a> {
     /// Runs `docker ARGS…` through the proxy.
     ///
     /// # Errors
-    /// If the command cannot be started or exceeds its time limit. A non-zero exit status is not an error.
+    /// If the command cannot be started or exceeds its time limit. A non-zero exit status is not an
+    /// error.
     pub fn docker(&self, args: &[&str]) -> Result<Output> {
         process::run(&mut self.command(args)?, LIMIT)
     }
@@ -101,7 +102,7 @@ impl<'a> World<'a> {
     /// Runs `docker ARGS…` through the proxy, with `input` as its standard input.
     ///
     /// # Errors
-    /// As [`World::docker`].
+    /// As [`ProxiedEngine::docker`].
     pub fn with_input(&self, args: &[&str], input: &str) -> Result<Output> {
         let file = self.files()?.join("input");
         fs::write(&file, input)?;
@@ -179,7 +180,7 @@ impl<'a> World<'a> {
     /// Sends a POST request with a JSON body. Returns status and body of the response.
     ///
     /// # Errors
-    /// As [`World::raw`].
+    /// As [`ProxiedEngine::raw`].
     pub fn post(&self, path: &str, body: &str) -> Result<(u16, String)> {
         let length = body.len();
         let request = format!(
@@ -205,7 +206,8 @@ pub fn response(text: &str) -> Result<(u16, String)> {
     Ok((status.parse()?, body.to_owned()))
 }
 
-/// Sends an HTTP request unchanged. Returns everything that is received until the connection is closed.
+/// Sends an HTTP request unchanged. Returns everything that is received until the connection is
+/// closed.
 ///
 /// # Errors
 /// If there is no response, or the connection is not closed.
@@ -213,8 +215,8 @@ pub fn raw(socket: &Path, request: impl AsRef<[u8]>) -> Result<String> {
     read_all(send(socket, request.as_ref())?)
 }
 
-/// Like [`raw`], but then closes the sending side, which ends the input of a hijacked connection. Docker 28 would cancel any
-/// other request.
+/// Like [`raw`], but then closes the sending side, which ends the input of a hijacked connection.
+/// Docker 28 would cancel any other request.
 ///
 /// # Errors
 /// As [`raw`].

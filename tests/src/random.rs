@@ -1,4 +1,5 @@
-//! Random numbers that depend only on a seed (xorshift64*). They are good enough for tests and need no dependency.
+//! Random numbers that depend only on a seed (xorshift64*). They are good enough for tests and need
+//! no dependency.
 
 /// Random number generator.
 #[derive(Debug, Clone)]

@@ -15,7 +15,8 @@ use crate::process::{self, LIMIT};
 pub struct Release(TempDir);
 
 impl Release {
-    /// Makes files of one kind. `revision` is that of a package, and also makes the program differ from others.
+    /// Makes files of one kind. `revision` is that of a package, and also makes the program differ
+    /// from others.
     ///
     /// # Errors
     /// If a .deb is wanted on another system than Debian, or `dist` fails.

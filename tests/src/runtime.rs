@@ -1,5 +1,5 @@
-//! A container runtime that calls weave's CNI plugin as the specification says: variables and standard input in, JSON
-//! and exit status out.
+//! A container runtime that calls weave's CNI plugin as the specification says: variables and
+//! standard input in, JSON and exit status out.
 
 use std::fs;
 use std::io::Write as _;
@@ -21,14 +21,14 @@ pub struct Runtime<'a> {
 
 /// Output of a plugin, and whether the plugin succeeded.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct CniPluginOutput {
     /// Whether the exit status was 0.
     pub success: bool,
     /// `Null` if nothing was printed.
     pub json: Value,
 }
 
-impl Answer {
+impl CniPluginOutput {
     /// Returns the output of a successful plugin.
     ///
     /// # Errors
@@ -138,15 +138,21 @@ impl<'a> Runtime<'a> {
     ///
     /// # Errors
     /// If it cannot be started, or prints anything other than JSON.
-    pub fn run(&self, plugin: &str, variables: &[(&str, &str)], config: &Value) -> Result<Answer> {
+    pub fn run(
+        &self,
+        plugin: &str,
+        variables: &[(&str, &str)],
+        config: &Value,
+    ) -> Result<CniPluginOutput> {
         self.execute(plugin, &[], variables, config)
     }
 
-    /// Runs the plugin as netavark does, with a command and perhaps the path of a network namespace.
+    /// Runs the plugin as netavark does, with a command and perhaps the path of a network
+    /// namespace.
     ///
     /// # Errors
     /// As [`Runtime::run`].
-    pub fn netavark(&self, args: &[&str], input: &Value) -> Result<Answer> {
+    pub fn netavark(&self, args: &[&str], input: &Value) -> Result<CniPluginOutput> {
         self.execute("weave-net", args, &[], input)
     }
 
@@ -156,10 +162,11 @@ impl<'a> Runtime<'a> {
         args: &[&str],
         variables: &[(&str, &str)],
         config: &Value,
-    ) -> Result<Answer> {
+    ) -> Result<CniPluginOutput> {
         let program = self.bin.join(plugin);
-        // The child inherits the host's network namespace from the thread that spawns it. Entering the namespace in the
-        // child would require `fork`, which in a process with many threads takes longer than running the plugin.
+        // The child inherits the host's network namespace from the thread that spawns it. Entering
+        // the namespace in the child would require `fork`, which in a process with many threads
+        // takes longer than running the plugin.
         let mut command = Command::new(&program);
         command
             .env("WEAVE_RUN_DIR", self.host.run_dir())
@@ -190,7 +197,7 @@ impl<'a> Runtime<'a> {
             text => serde_json::from_str(text).with_context(|| text.to_owned())?,
         };
 
-        Ok(Answer {
+        Ok(CniPluginOutput {
             success: output.status.success(),
             json,
         })
@@ -206,7 +213,7 @@ impl<'a> Runtime<'a> {
         container: &Container,
         ifname: &str,
         config: &Value,
-    ) -> Result<Answer> {
+    ) -> Result<CniPluginOutput> {
         let netns = format!("/run/netns/{}", container.netns());
         let variables = [
             ("CNI_COMMAND", command),

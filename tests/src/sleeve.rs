@@ -18,8 +18,8 @@ pub const OPEN: &str = "established sleeve";
 /// State of an encrypted connection in `status connections`.
 pub const ENCRYPTED: &str = "established encrypted sleeve";
 
-/// Returns the start of the next sleeve packet that a host receives: the session ID, or without encryption the sender's
-/// peer name.
+/// Returns the start of the next sleeve packet that a host receives: the session ID, or without
+/// encryption the sender's peer name.
 ///
 /// # Errors
 /// If no packet arrives in time.
@@ -48,8 +48,8 @@ pub fn next_sender_id(host: &Host) -> Result<[u8; 6]> {
     })
 }
 
-/// Returns two cases of `plan` on sleeve, without and with encryption: name of the lab, its plan, and the state in `status
-/// connections`.
+/// Returns two cases of `plan` on sleeve, without and with encryption: name of the lab, its plan,
+/// and the state in `status connections`.
 pub fn cases(name: &str, plan: Plan) -> [(String, Plan, &'static str); 2] {
     let plan = plan.options(Options::new().no_fastdp());
     [

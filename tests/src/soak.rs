@@ -1,4 +1,5 @@
-//! Soak test of sleeve (the userspace overlay) on an impaired network: no leaks, no lost connection, and no wrong byte.
+//! Soak test of sleeve (the userspace overlay) on an impaired network: no leaks, no lost
+//! connection, and no wrong byte.
 
 use std::fmt;
 use std::fs;
@@ -8,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::endpoints::{answered, attach_all, connection_address, first_and_last, wait_all_pings};
-use crate::impair::{Counts, Impairments, Relay};
+use crate::impair::{FrameCounts, Impairments, Relay};
 use crate::lab::{Host, Lab, Options, Plan};
-use crate::process::{Background, LIMIT, wait_for};
+use crate::process::{BackgroundProcess, LIMIT, wait_for};
 use crate::traffic::bulk_tcp;
 
 /// Configuration of a test run.
@@ -30,7 +31,7 @@ pub struct Soak {
 
 /// Resources that a process uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Usage {
+pub struct ProcessUsage {
     /// Resident memory, in MB.
     pub memory: f64,
     /// Number of open file descriptors.
@@ -39,7 +40,7 @@ pub struct Usage {
     pub threads: usize,
 }
 
-impl Usage {
+impl ProcessUsage {
     fn maximum(self, other: Self) -> Self {
         Self {
             memory: self.memory.max(other.memory),
@@ -48,8 +49,9 @@ impl Usage {
         }
     }
 
-    /// Checks that hardly more file descriptors and threads are in use than `earlier`. A daemon needs more of both for
-    /// moments, so only a failure that lasts shows a leak: call this in [`wait_for`].
+    /// Checks that hardly more file descriptors and threads are in use than `earlier`. A daemon
+    /// needs more of both for moments, so only a failure that lasts shows a leak: call this in
+    /// [`wait_for`].
     pub(crate) fn check_released(self, earlier: Self) -> Result<()> {
         ensure!(
             self.descriptors <= earlier.descriptors + TOLERATED_GROWTH,
@@ -65,7 +67,7 @@ impl Usage {
 
 /// Result of a successful test run.
 #[derive(Debug)]
-pub struct Summary {
+pub struct SoakSummary {
     /// `plain` without a password, `sealed` with one.
     pub name: &'static str,
     /// Bytes that were transferred over TCP and checked.
@@ -75,12 +77,12 @@ pub struct Summary {
     /// Number of pings sent, pings answered, and duplicate responses.
     pub pings: (u32, usize, usize),
     /// Maximum usage of each daemon, until the end of the warm-up and afterwards.
-    pub usage: Vec<(Usage, Usage)>,
+    pub usage: Vec<(ProcessUsage, ProcessUsage)>,
     /// Frames that the network forwarded and impaired.
-    pub network: Counts,
+    pub network: FrameCounts,
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for SoakSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rate = self.bytes as f64 * 8.0 / self.seconds / 1e6;
         let (sent, answered, duplicates) = self.pings;
@@ -106,7 +108,7 @@ impl fmt::Display for Summary {
             )?;
         }
 
-        let Counts {
+        let FrameCounts {
             passed,
             lost,
             reordered,
@@ -149,13 +151,14 @@ impl Soak {
     /// Runs the test in a new lab of [`Soak::plan`].
     ///
     /// # Errors
-    /// If a byte differs, the connection is lost, a daemon restarts, or its resource usage keeps growing.
-    pub fn run(&self, lab: &Lab) -> Result<Summary> {
+    /// If a byte differs, the connection is lost, a daemon restarts, or its resource usage keeps
+    /// growing.
+    pub fn run(&self, lab: &Lab) -> Result<SoakSummary> {
         self.run_in(lab)
             .with_context(|| format!("soak, {}", self.name()))
     }
 
-    fn run_in(&self, lab: &Lab) -> Result<Summary> {
+    fn run_in(&self, lab: &Lab) -> Result<SoakSummary> {
         let relay = Relay::start(lab, lab.host(1)?, self.impairments)?;
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
@@ -218,7 +221,7 @@ impl Soak {
             "the network was not impaired: {network:?}"
         );
 
-        Ok(Summary {
+        Ok(SoakSummary {
             name: self.name(),
             bytes,
             seconds,
@@ -228,14 +231,15 @@ impl Soak {
         })
     }
 
-    /// Measures the daemons' resource usage every second, until the time is over or `over` returns true.
+    /// Measures the daemons' resource usage every second, until the time is over or `over` returns
+    /// true.
     fn watch(
         &self,
         daemons: &[i32],
         start: Instant,
         over: impl Fn() -> bool,
-    ) -> Result<Vec<(Usage, Usage)>> {
-        let mut usage = vec![(Usage::default(), Usage::default()); daemons.len()];
+    ) -> Result<Vec<(ProcessUsage, ProcessUsage)>> {
+        let mut usage = vec![(ProcessUsage::default(), ProcessUsage::default()); daemons.len()];
         let mut minutes = 0;
         while start.elapsed() < self.time && !over() {
             std::thread::sleep(Duration::from_secs(1));
@@ -243,7 +247,7 @@ impl Soak {
                 minutes += 1;
                 let memory: Vec<String> = usage
                     .iter()
-                    .map(|(early, late): &(Usage, Usage)| {
+                    .map(|(early, late): &(ProcessUsage, ProcessUsage)| {
                         format!("{:.1}", early.maximum(*late).memory)
                     })
                     .collect();
@@ -267,7 +271,7 @@ impl Soak {
         Ok(usage)
     }
 
-    fn check_memory(&self, usage: &[(Usage, Usage)]) -> Result<()> {
+    fn check_memory(&self, usage: &[(ProcessUsage, ProcessUsage)]) -> Result<()> {
         for (early, late) in usage {
             ensure!(
                 late.memory <= early.memory + self.growth,
@@ -279,7 +283,7 @@ impl Soak {
         Ok(())
     }
 
-    fn count_pings(&self, ping: Background) -> Result<(u32, usize, usize)> {
+    fn count_pings(&self, ping: BackgroundProcess) -> Result<(u32, usize, usize)> {
         let output = ping.interrupt(LIMIT)?;
         let answers = answered(&output.stdout);
         let duplicates = output.stdout.matches("(DUP!)").count();
@@ -301,7 +305,8 @@ impl Soak {
 
 /// Bytes of each transfer.
 const CHUNK: usize = 4 << 20;
-/// File descriptors, and threads, that a daemon may keep in addition: idle connections and threads of its pools.
+/// File descriptors, and threads, that a daemon may keep in addition: idle connections and threads
+/// of its pools.
 const TOLERATED_GROWTH: usize = 8;
 
 fn pid(host: &Host) -> Result<i32> {
@@ -315,9 +320,9 @@ fn pid(host: &Host) -> Result<i32> {
 ///
 /// # Errors
 /// If the process has ended.
-pub fn sample(pid: i32) -> Result<Usage> {
+pub fn sample(pid: i32) -> Result<ProcessUsage> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    Ok(Usage {
+    Ok(ProcessUsage {
         memory: f64::from(status_field(&status, "VmRSS:")?) / 1024.0,
         descriptors: fs::read_dir(format!("/proc/{pid}/fd"))?.count(),
         threads: status_field(&status, "Threads:")? as usize,
@@ -342,13 +347,13 @@ mod tests {
     fn only_small_growth_is_allowed() {
         let soak = Soak::new(false, Duration::from_secs(600));
         assert_eq!(soak.warm_up, Duration::from_secs(60));
-        let usage = |memory, descriptors, threads| Usage {
+        let usage = |memory, descriptors, threads| ProcessUsage {
             memory,
             descriptors,
             threads,
         };
         let early = usage(12.0, 40, 4);
-        let check = |late: Usage| {
+        let check = |late: ProcessUsage| {
             soak.check_memory(&[(early, early), (early, late)])?;
             late.check_released(early)
         };

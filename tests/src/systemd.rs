@@ -1,7 +1,8 @@
-//! systemd as the first process of a virtual host, with Docker as a service, and with or without weave.
+//! systemd as the first process of a virtual host, with Docker as a service, and with or without
+//! weave.
 //!
-//! The virtual host sees the machine's files through a temporary overlay, so all changes disappear when systemd ends.
-//! Kernel settings can be changed only if they belong to the host's namespaces.
+//! The virtual host sees the machine's files through a temporary overlay, so all changes disappear
+//! when systemd ends. Kernel settings can be changed only if they belong to the host's namespaces.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,14 +12,14 @@ use anyhow::{Context, Result, ensure};
 
 use crate::engine::{IMPORT, RUNTIME, need};
 use crate::lab::Host;
-use crate::process::{self, Background, LIMIT, Output, wait_for};
+use crate::process::{self, BackgroundProcess, LIMIT, Output, wait_for};
 
 const PROGRAM: &str = "/lib/systemd/systemd";
 /// Path of `weave-ctl` inside this system.
 const BINARY: &str = "/usr/local/bin/weave-ctl";
 
-/// Script that creates control groups in each hierarchy, with names that `lab::sweep` removes. `$1` is the host's
-/// directory, `$2` its name; the other arguments are for [`BOOT`].
+/// Script that creates control groups in each hierarchy, with names that `lab::sweep` removes. `$1`
+/// is the host's directory, `$2` its name; the other arguments are for [`BOOT`].
 const CREATE_CGROUPS: &str = r#"
 for hierarchy in /sys/fs/cgroup/*/ /sys/fs/cgroup/; do
     [ -e "$hierarchy/cgroup.procs" ] || continue
@@ -31,9 +32,9 @@ done
 exec unshare --mount --uts --ipc --pid --cgroup --fork --kill-child sh -c "$3" sh "$@"
 "#;
 
-/// Script that creates the root file system and starts systemd. `$1` is the host's directory, `$2` its name, `$4` the path
-/// of `weave-ctl`, or empty to leave weave out, `$5` the directory of its service units, `$6` that of Docker's
-/// programs, or empty for the installed ones.
+/// Script that creates the root file system and starts systemd. `$1` is the host's directory, `$2`
+/// its name, `$4` the path of `weave-ctl`, or empty to leave weave out, `$5` the directory of its
+/// service units, `$6` that of Docker's programs, or empty for the installed ones.
 const BOOT: &str = r#"
 set -e
 mount --make-rprivate /
@@ -100,7 +101,7 @@ const DOCKER: &str = "[Unit]\nDescription=Docker\n[Service]\nType=notify\nDelega
 #[derive(Debug)]
 pub struct Systemd<'a> {
     host: &'a Host,
-    init: Background,
+    init: BackgroundProcess,
 }
 
 impl<'a> Systemd<'a> {
@@ -153,7 +154,8 @@ impl<'a> Systemd<'a> {
         Ok(systemd)
     }
 
-    /// Returns a command that will run in all namespaces of systemd, with an environment like after a login.
+    /// Returns a command that will run in all namespaces of systemd, with an environment like after
+    /// a login.
     ///
     /// # Errors
     /// If systemd has ended.
@@ -199,7 +201,8 @@ impl<'a> Systemd<'a> {
     /// Runs a program in the namespaces of systemd and waits until it ends.
     ///
     /// # Errors
-    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an error.
+    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an
+    /// error.
     pub fn run(&self, args: &[&str]) -> Result<Output> {
         let (program, args) = args.split_first().context("no command given")?;
         process::run(self.command(program)?.args(args), LIMIT)

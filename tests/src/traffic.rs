@@ -17,8 +17,8 @@ const PORT: u16 = 5999;
 /// Maximum time without progress.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 
-/// Sends `bytes` bytes over one TCP connection between two network namespaces, and checks all of them on arrival.
-/// Unlike pings, this also tests large segments, checksum offload and the MTU.
+/// Sends `bytes` bytes over one TCP connection between two network namespaces, and checks all of
+/// them on arrival. Unlike pings, this also tests large segments, checksum offload and the MTU.
 ///
 /// # Errors
 /// If the connection fails, stalls, or a byte differs.
@@ -26,8 +26,8 @@ pub fn bulk_tcp(from: &str, to: &str, address: impl Into<IpAddr>, bytes: usize) 
     bulk_tcp_with_callback(from, to, address, bytes, || Ok(()))
 }
 
-/// Like [`bulk_tcp`], but calls `halfway` when half of the data has arrived. The receiver does not read during this
-/// call.
+/// Like [`bulk_tcp`], but calls `halfway` when half of the data has arrived. The receiver does not
+/// read during this call.
 ///
 /// # Errors
 /// Like [`bulk_tcp`], and if `halfway` fails.
@@ -39,7 +39,8 @@ pub fn bulk_tcp_with_callback(
     halfway: impl FnOnce() -> Result<()> + Send,
 ) -> Result<()> {
     let address = address.into();
-    // The listener of the last transfer may still be open in a process that another thread is starting.
+    // The listener of the last transfer may still be open in a process that another thread is
+    // starting.
     let listener = wait_for("the port to be free", STALL_LIMIT, || {
         let listener = netns::inside(to, || {
             Ok(TcpListener::bind(SocketAddr::from((address, PORT)))?)
@@ -121,9 +122,9 @@ fn receive(
     Ok(())
 }
 
-/// TCP connection that carries numbered messages until [`Stream::finish`].
+/// TCP connection that carries numbered messages until [`NumberedTcpStream::finish`].
 #[derive(Debug)]
-pub struct Stream {
+pub struct NumberedTcpStream {
     stop: Arc<AtomicBool>,
     received: Arc<AtomicU64>,
     gap: Arc<AtomicU64>,
@@ -131,7 +132,7 @@ pub struct Stream {
     receiver: JoinHandle<Result<u64>>,
 }
 
-impl Stream {
+impl NumberedTcpStream {
     /// Connects two network namespaces and starts to send messages.
     ///
     /// # Errors
@@ -238,8 +239,8 @@ impl Stream {
     }
 }
 
-/// Returns 1 MiB of data in which all groups of 8 bytes differ, so that lost, duplicated and swapped segments are
-/// detected.
+/// Returns 1 MiB of data in which all groups of 8 bytes differ, so that lost, duplicated and
+/// swapped segments are detected.
 fn pattern() -> Vec<u8> {
     (0..131_072u64)
         .flat_map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes())

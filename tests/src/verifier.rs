@@ -1,7 +1,7 @@
 //! Counts the instructions that the kernel's verifier processes for each BPF program.
 //!
-//! Before Linux 5.16 only the verifier's log has that number, and aya keeps the log of a rejected program alone. So this module
-//! does the last steps of loading itself.
+//! Before Linux 5.16 only the verifier's log has that number, and aya keeps the log of a rejected
+//! program alone. So this module does the last steps of loading itself.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::CStr;
@@ -17,7 +17,8 @@ use weave_embedded::BPF_OBJECT;
 
 /// Returns the number of verified instructions of each program, by its name.
 ///
-/// The constants that the daemon sets stay variable, so the verifier follows the code for all of their values.
+/// The constants that the daemon sets stay variable, so the verifier follows the code for all of
+/// their values.
 pub fn verified_instructions() -> Result<BTreeMap<String, u32>> {
     raise_memlock();
     let mut object = Object::parse(&BPF_OBJECT.bytes()?)?;
@@ -33,7 +34,8 @@ pub fn verified_instructions() -> Result<BTreeMap<String, u32>> {
     Ok(counts)
 }
 
-/// Lifts the limit against which Linux 5.10 counts maps. Later kernels need no such permission, so a refusal is ignored.
+/// Lifts the limit against which Linux 5.10 counts maps. Later kernels need no such permission, so
+/// a refusal is ignored.
 fn raise_memlock() {
     let unlimited = libc::rlimit {
         rlim_cur: libc::RLIM_INFINITY,
@@ -95,7 +97,8 @@ fn verify(object: &Object, program: &Program, btf: &OwnedFd) -> Result<u32> {
     };
 
     let mut log = vec![0u8; 64 * 1024];
-    // SAFETY: the union consists of integers, and each address points to a buffer of the size that is given with it.
+    // SAFETY: the union consists of integers, and each address points to a buffer of the size that
+    // is given with it.
     let loaded = unsafe {
         let mut attributes: bpf_attr = std::mem::zeroed();
         let fields = &mut attributes.__bindgen_anon_3;

@@ -1,4 +1,5 @@
-//! The starting state "began as Weave Net", from the recording of a two-host cluster in `tests/data/weave-net`.
+//! The starting state "began as Weave Net", from the recording of a two-host cluster in
+//! `tests/data/weave-net`.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -31,8 +32,8 @@ fn texts(list: &Value) -> impl Iterator<Item = &str> {
         .filter_map(Value::as_str)
 }
 
-/// Leaves the first or second host of a lab as a stopped Weave Net does. Returns the command that migrates it, to which
-/// options and peers can be appended.
+/// Leaves the first or second host of a lab as a stopped Weave Net does. Returns the command that
+/// migrates it, to which options and peers can be appended.
 pub fn leave_behind(host: &Host, engine: Option<&Engine<'_>>) -> Result<String> {
     let name = host.name();
     let peer = host.peer_name();
@@ -67,7 +68,8 @@ pub fn leave_behind(host: &Host, engine: Option<&Engine<'_>>) -> Result<String> 
     ))
 }
 
-/// Creates the container `weave`, as if it had been launched with these further options. It has no program to run.
+/// Creates the container `weave`, as if it had been launched with these further options. It has no
+/// program to run.
 pub fn create_container(engine: &Engine<'_>, options: &[&str]) -> Result<()> {
     let recorded = read("container.json")?;
     let volume = format!(
@@ -84,7 +86,8 @@ pub fn create_container(engine: &Engine<'_>, options: &[&str]) -> Result<()> {
     engine.docker(&args)?.ok().map(drop)
 }
 
-/// Creates Docker's network `weave`. Docker keeps the plugin's responses, so they are the recorded ones.
+/// Creates Docker's network `weave`. Docker keeps the plugin's responses, so they are the recorded
+/// ones.
 fn create_network(engine: &Engine<'_>) -> Result<()> {
     let directory = directory(engine.host())?;
     let socket = directory.join("plugins/weavemesh.sock");

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::lab::firewall::VXLAN_PORT;
 use crate::lab::{Container, Host, Lab, netns};
-use crate::process::{Background, LIMIT, wait_for};
+use crate::process::{BackgroundProcess, LIMIT, wait_for};
 
 /// Text that tests send between containers, and that no eavesdropper may see.
 pub const SECRET: &str = "weave-secret";
@@ -19,7 +19,7 @@ pub const SECRET: &str = "weave-secret";
 ///
 /// # Errors
 /// If ping cannot be started.
-pub fn secret_pings(from: &Container, to: impl Into<IpAddr>) -> Result<Background> {
+pub fn secret_pings(from: &Container, to: impl Into<IpAddr>) -> Result<BackgroundProcess> {
     let pattern: String = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
     from.spawn(&[
         "ping",
@@ -34,7 +34,7 @@ pub fn secret_pings(from: &Container, to: impl Into<IpAddr>) -> Result<Backgroun
 
 /// Running capture.
 pub struct Wiretap {
-    tcpdump: Background,
+    tcpdump: BackgroundProcess,
     file: PathBuf,
 }
 
@@ -71,7 +71,7 @@ impl Wiretap {
         ]);
         netns::enter(command.arg(&file), &lab.underlay())?;
 
-        let tcpdump = Background::start(&mut command)?;
+        let tcpdump = BackgroundProcess::start(&mut command)?;
         wait_for("tcpdump to listen", LIMIT, || {
             let printed = tcpdump.printed()?;
             ensure!(printed.contains("listening on"), "{printed}");
@@ -109,8 +109,8 @@ impl Wiretap {
 }
 
 impl CaptureSummary {
-    /// Reads a pcap file: a header of 24 bytes, then the frames, each behind a header of 16 bytes whose bytes 8..12 are
-    /// the captured length. The last frame may be incomplete.
+    /// Reads a pcap file: a header of 24 bytes, then the frames, each behind a header of 16 bytes
+    /// whose bytes 8..12 are the captured length. The last frame may be incomplete.
     fn read(file: &[u8]) -> Self {
         let (mut summary, mut rest) = (Self::default(), file.get(24..).unwrap_or_default());
         while let Some((&[.., a, b, c, d, _, _, _, _], after)) = rest.split_first_chunk::<16>()
@@ -139,8 +139,9 @@ impl CaptureSummary {
     }
 }
 
-/// Returns the IP protocol of a frame and the first four bytes behind the IP header, read as big-endian: the SPI of
-/// ESP, or both ports of UDP. `None` for frames without IP, and for IPv4 fragments other than the first.
+/// Returns the IP protocol of a frame and the first four bytes behind the IP header, read as
+/// big-endian: the SPI of ESP, or both ports of UDP. `None` for frames without IP, and for IPv4
+/// fragments other than the first.
 fn transport(frame: &[u8]) -> Option<(i32, u32)> {
     let (protocol, header) = match *frame.get(12..24)? {
         [0x08, 0, .., flags, 0, _, protocol] if flags & 0x1f == 0 => (protocol, 34),

@@ -1,13 +1,13 @@
 //! Hosts find each other at any of their addresses (docs/reference/hosts.md).
 
 use anyhow::ensure;
-use weave_tests::lab::{Lab, Place, Plan};
+use weave_tests::lab::{HostPlacement, Lab, Plan};
 
 #[test]
 #[ignore = "needs root"]
 fn hosts_on_one_lan_outlive_the_public_host_and_find_it_at_the_second_address_of_the_token() {
     Plan::mesh(3).test("addresses", |lab: &Lab| {
-        lab.internet(&[Place::Public, Place::Filtering, Place::SameLan])?;
+        lab.internet(&[HostPlacement::Public, HostPlacement::Filtering, HostPlacement::SameLan])?;
         let [hub, left, right] = lab.hosts() else {
             unreachable!()
         };

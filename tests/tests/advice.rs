@@ -1,4 +1,5 @@
-//! The advice of `weave doctor`, followed: each case makes a fault, runs the printed commands, and sees the finding go.
+//! The advice of `weave doctor`, followed: each case makes a fault, runs the printed commands, and
+//! sees the finding go.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -7,22 +8,23 @@ use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// Shell script for the host with this number. Scripts run in a directory that all hosts share, and `$H1` is the address of h1.
+/// Shell script for the host with this number. Scripts run in a directory that all hosts share, and
+/// `$H1` is the address of h1.
 type Script = (usize, &'static str);
 
-struct Case {
+struct AdviceCase {
     /// ID of the finding.
     finding: &'static str,
     fault: &'static [Script],
     /// Host on which the user runs `doctor`.
     host: usize,
-    steps: &'static [Step],
+    steps: &'static [AdviceStep],
     /// Scripts that must work afterwards, or that tidy up.
     afterwards: &'static [Script],
 }
 
 /// Command that the user takes from the advice.
-struct Step {
+struct AdviceStep {
     host: usize,
     /// Its beginning. It ends where the sentence goes on.
     start: &'static str,
@@ -30,8 +32,8 @@ struct Step {
     values: &'static [(&'static str, &'static str)],
 }
 
-const fn step(host: usize, start: &'static str) -> Step {
-    Step {
+const fn step(host: usize, start: &'static str) -> AdviceStep {
+    AdviceStep {
         host,
         start,
         values: &[],
@@ -39,15 +41,15 @@ const fn step(host: usize, start: &'static str) -> Step {
 }
 
 /// Hosts h1 and h2 are members with Docker, and h3 is the admin.
-const OF_HOSTS: &[Case] = &[
-    Case {
+const OF_HOSTS: &[AdviceCase] = &[
+    AdviceCase {
         finding: "daemon-not-running",
         fault: &[(1, "weave stop")],
         host: 1,
         steps: &[step(1, "weave launch")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "owner-unreachable",
         fault: &[
             (1, "docker run --rm --net=weave box true"),
@@ -57,28 +59,28 @@ const OF_HOSTS: &[Case] = &[
         steps: &[step(3, "weave launch")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "target-unreachable",
         fault: &[(1, "weave connect $H2:7000")],
         host: 1,
         steps: &[step(1, "weave forget")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "target-unresolved",
         fault: &[(1, "weave connect misspelt.invalid || true")],
         host: 1,
         steps: &[step(1, "weave forget")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "route-overlap",
         fault: &[(1, "ip route add 10.33.0.0/16 via $H2")],
         host: 1,
         steps: &[step(1, "ip route")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "firewall-drops",
         fault: &[(
             1,
@@ -88,14 +90,14 @@ const OF_HOSTS: &[Case] = &[
         steps: &[step(1, "nft ")],
         afterwards: &[(1, "nft delete table inet own")],
     },
-    Case {
+    AdviceCase {
         finding: "mtu-differs",
         fault: &[(1, "weave options set --mtu 1300")],
         host: 2,
         steps: &[step(2, "weave options set"), step(3, "weave options set")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "duplicate-nickname",
         fault: &[
             (3, "weave invite >token"),
@@ -106,7 +108,7 @@ const OF_HOSTS: &[Case] = &[
         ],
         host: 3,
         steps: &[
-            Step {
+            AdviceStep {
                 host: 4,
                 start: "weave reset",
                 values: &[(
@@ -114,7 +116,7 @@ const OF_HOSTS: &[Case] = &[
                     "reset --yes 2>&1 | sed -n \"s/.*weave revoke \\([0-9a-f]*\\).*/\\1/p\" >key",
                 )],
             },
-            Step {
+            AdviceStep {
                 host: 3,
                 start: "weave revoke",
                 values: &[("KEY", "$(cat key)")],
@@ -122,7 +124,7 @@ const OF_HOSTS: &[Case] = &[
         ],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "owner-unreachable",
         fault: &[(2, "docker run --rm --net=weave box true; weave stop")],
         host: 1,
@@ -131,8 +133,8 @@ const OF_HOSTS: &[Case] = &[
     },
 ];
 
-const OF_CONTAINERS: &[Case] = &[
-    Case {
+const OF_CONTAINERS: &[AdviceCase] = &[
+    AdviceCase {
         finding: "source-refused",
         fault: &[(
             1,
@@ -143,14 +145,14 @@ const OF_CONTAINERS: &[Case] = &[
         steps: &[step(1, "weave attach")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "no-grant",
         fault: &[],
         host: 1,
         steps: &[step(3, "weave grant")],
         afterwards: &[(1, "docker rm -f router")],
     },
-    Case {
+    AdviceCase {
         finding: "container-detached",
         fault: &[(
             1,
@@ -160,38 +162,38 @@ const OF_CONTAINERS: &[Case] = &[
         steps: &[step(1, "ip link")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "container-unplugged",
         fault: &[(1, "weave stop; ip link set $(ip -brief link show master weave | grep -o '^vethwepl[^@]*') nomaster")],
         host: 1,
         steps: &[step(1, "ip link")],
         afterwards: &[(1, "weave launch --resume; docker rm -f lost")],
     },
-    Case {
+    AdviceCase {
         finding: "container-not-attached",
         fault: &[(1, "docker run -d --name job --cap-drop NET_RAW -l weave.egress=example.org:80 box sleep 1000")],
         host: 1,
         steps: &[step(1, "docker network connect")],
         afterwards: &[(1, "docker rm -f job")],
     },
-    Case {
+    AdviceCase {
         finding: "not-on-weave",
         fault: &[(1, "weave network create edge"), (2, "docker network create edge")],
         host: 2,
         steps: &[
-            Step { host: 2, start: "docker network rm", values: &[("NAME", "edge")] },
-            Step { host: 2, start: "weave network create", values: &[("NAME", "edge")] },
+            AdviceStep { host: 2, start: "docker network rm", values: &[("NAME", "edge")] },
+            AdviceStep { host: 2, start: "weave network create", values: &[("NAME", "edge")] },
         ],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "service-failing",
         fault: &[(1, "docker run -d --name old --net=weave box sleep 1000; weave service export 8080 old:80; docker rm -f old")],
         host: 1,
-        steps: &[Step { host: 1, start: "weave service bind", values: &[("NAME:PORT", "$(docker run -d --name new --net=weave box busybox httpd -f >/dev/null; echo new:80)")] }],
+        steps: &[AdviceStep { host: 1, start: "weave service bind", values: &[("NAME:PORT", "$(docker run -d --name new --net=weave box busybox httpd -f >/dev/null; echo new:80)")] }],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "volume-split",
         fault: &[
             (1, "echo '{name: shop, services: {db: {image: box, command: sleep 1000, stop_signal: SIGKILL, volumes: [data:/data]}}, volumes: {data: {}}}' >compose.yaml"),
@@ -200,12 +202,12 @@ const OF_CONTAINERS: &[Case] = &[
         ],
         host: 2,
         steps: &[
-            Step { host: 2, start: "weave compose setup", values: &[("SERVICES", "--none")] },
+            AdviceStep { host: 2, start: "weave compose setup", values: &[("SERVICES", "--none")] },
             step(2, "docker compose up"),
         ],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "stale-address",
         fault: &[
             (1, "docker run -d --name app --net=edge box sleep 1000; docker inspect -f '{{.NetworkSettings.Networks.edge.IPAddress}}' app >address; docker run -d --name proxy --net=edge --stop-signal KILL box sleep 1000"),
@@ -219,29 +221,29 @@ const OF_CONTAINERS: &[Case] = &[
 ];
 
 /// No host has been launched.
-const WITHOUT_KEYS: &[Case] = &[
-    Case {
+const WITHOUT_KEYS: &[AdviceCase] = &[
+    AdviceCase {
         finding: "no-quorum",
         fault: &[(
             1,
             "weave launch --no-restart --name ::1 --nickname h1 --password one-long-password --ipalloc-init consensus=3; timeout 2 weave-ctl prime || true",
         )],
         host: 1,
-        steps: &[Step {
+        steps: &[AdviceStep {
             host: 1,
             start: "weave options set",
             values: &[("COUNT", "1")],
         }],
         afterwards: &[(1, "weave prime")],
     },
-    Case {
+    AdviceCase {
         finding: "password-differs",
         fault: &[(
             2,
             "weave launch --no-restart --name ::2 --nickname h1 --password another-password --ipalloc-init observer $H1",
         )],
         host: 2,
-        steps: &[Step {
+        steps: &[AdviceStep {
             host: 2,
             start: "weave stop",
             values: &[(
@@ -251,18 +253,18 @@ const WITHOUT_KEYS: &[Case] = &[
         }],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "duplicate-nickname",
         fault: &[],
         host: 2,
-        steps: &[Step {
+        steps: &[AdviceStep {
             host: 2,
             start: "weave options set",
             values: &[("OTHER", "h2")],
         }],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "ring-conflict",
         fault: &[(
             3,
@@ -272,14 +274,14 @@ const WITHOUT_KEYS: &[Case] = &[
         steps: &[step(3, "weave-ctl doctor --fix")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "target-is-ourselves",
         fault: &[(3, "weave connect $H3")],
         host: 3,
         steps: &[step(3, "weave forget")],
         afterwards: &[],
     },
-    Case {
+    AdviceCase {
         finding: "owner-unreachable",
         fault: &[(3, "weave expose; weave stop")],
         host: 1,
@@ -288,13 +290,13 @@ const WITHOUT_KEYS: &[Case] = &[
     },
 ];
 
-struct Cluster<'a> {
+struct AdviceCluster<'a> {
     lab: &'a Lab,
     /// Engines of the first hosts.
     engines: Vec<Engine<'a>>,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> AdviceCluster<'a> {
     fn with_keys(lab: &'a Lab) -> Result<Self> {
         let engines = start_engines(&lab.hosts()[..2])?;
         create_cluster(lab.host(3)?, &engines)?;
@@ -323,8 +325,9 @@ impl<'a> Cluster<'a> {
             .try_for_each(|(host, script)| self.run(*host, script).map(drop))
     }
 
-    /// Returns the advice of a case's finding, one step on each line; `None` if there is no such finding.
-    fn advice(&self, case: &Case) -> Result<Option<String>> {
+    /// Returns the advice of a case's finding, one step on each line; `None` if there is no such
+    /// finding.
+    fn advice(&self, case: &AdviceCase) -> Result<Option<String>> {
         let report: Value =
             serde_json::from_str(&self.run(case.host, "weave doctor --json || true")?)?;
         let findings = report["findings"]
@@ -342,7 +345,7 @@ impl<'a> Cluster<'a> {
         Ok(Some(steps.join("\n")))
     }
 
-    fn follow(&self, case: &Case) -> Result<()> {
+    fn follow(&self, case: &AdviceCase) -> Result<()> {
         self.run_all(case.fault)?;
         let advice = wait_for("the finding", LIMIT, || self.advice(case))?;
 
@@ -362,7 +365,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Goes on after a failure, so that one run shows all wrong advice.
-    fn follow_all(&self, cases: &[Case]) -> Result<()> {
+    fn follow_all(&self, cases: &[AdviceCase]) -> Result<()> {
         let mut failures = Vec::new();
 
         for case in cases {
@@ -376,7 +379,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-impl Step {
+impl AdviceStep {
     fn command_in(&self, advice: &str) -> Result<String> {
         let (before, rest) = advice
             .split_once(self.start)
@@ -406,7 +409,7 @@ impl Step {
 #[ignore = "needs root, Compose 2"]
 fn the_advice_about_hosts_works() {
     Plan::mesh(4).test("advice-hosts", |lab| {
-        Cluster::with_keys(lab)?.follow_all(OF_HOSTS)
+        AdviceCluster::with_keys(lab)?.follow_all(OF_HOSTS)
     });
 }
 
@@ -414,7 +417,7 @@ fn the_advice_about_hosts_works() {
 #[ignore = "needs root, Compose 2"]
 fn the_advice_about_containers_works() {
     Plan::mesh(3).test("advice-docker", |lab| {
-        Cluster::with_keys(lab)?.follow_all(OF_CONTAINERS)
+        AdviceCluster::with_keys(lab)?.follow_all(OF_CONTAINERS)
     });
 }
 
@@ -424,6 +427,6 @@ fn the_advice_for_a_cluster_with_a_password_works() {
     Plan::mesh(3).without_keys().test("advice-password", |lab| {
         let engines = Vec::new();
 
-        Cluster { lab, engines }.follow_all(WITHOUT_KEYS)
+        AdviceCluster { lab, engines }.follow_all(WITHOUT_KEYS)
     });
 }

@@ -1,11 +1,12 @@
-//! Allowed addresses: with host keys, a member neither uses nor diverts the addresses of other hosts.
+//! Allowed addresses: with host keys, a member neither uses nor diverts the addresses of other
+//! hosts.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
-use weave_tests::packets::{self, Sender, TAG};
+use weave_tests::packets::{self, FrameSender, TAG};
 use weave_tests::process::{LIMIT, wait_for};
 
 use crate::on_demand::{star, wait_idle};
@@ -32,7 +33,8 @@ fn wait_refused(host: &Host) -> Result<()> {
     })
 }
 
-/// Sends `text` to the server at the address `to`, and returns whether it is the next datagram that arrives there.
+/// Sends `text` to the server at the address `to`, and returns whether it is the next datagram that
+/// arrives there.
 fn delivers(client: &UdpSocket, server: &UdpSocket, to: Ipv4Addr, text: &str) -> Result<bool> {
     client.send_to(text.as_bytes(), (to, PORT))?;
     let mut buffer = [0; 64];
@@ -40,7 +42,8 @@ fn delivers(client: &UdpSocket, server: &UdpSocket, to: Ipv4Addr, text: &str) ->
     Ok(buffer[..len] == *text.as_bytes())
 }
 
-/// Has root on the third host attack the containers of the other two, whose connection must show `state`.
+/// Has root on the third host attack the containers of the other two, whose connection must show
+/// `state`.
 fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
     lab.launch_all(&[])?;
     let (first, second, hostile) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
@@ -62,7 +65,7 @@ fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
 
     let db_mac = packets::mac(db.netns(), "ethwe")?;
     let web_mac = packets::mac(web.netns(), "ethwe")?;
-    let mut raw = Sender::open(spy.netns(), "ethwe")?;
+    let mut raw = FrameSender::open(spy.netns(), "ethwe")?;
     let server = netns::inside(db.netns(), || Ok(UdpSocket::bind((db_ip, PORT))?))?;
     server.set_read_timeout(Some(Duration::from_secs(1)))?;
     let client = netns::inside(web.netns(), || Ok(UdpSocket::bind((web_ip, PORT))?))?;
@@ -109,7 +112,8 @@ fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
         Ok(delivers(&client, &server, db_ip, "stolen")?.then_some(()))
     })?;
 
-    // The same happens if a container has moved, and its announcement was faster than the news of its address.
+    // The same happens if a container has moved, and its announcement was faster than the news of
+    // its address.
     let stale = format!("ip neighbour replace {db_ip} lladdr 02:00:00:00:00:07 dev ethwe");
     web.exec(&["sh", "-c", &stale])?.ok()?;
     wait_for("the packet for a stale MAC address", LIMIT, || {
@@ -192,8 +196,8 @@ fn a_router_works_while_its_host_has_a_grant() {
     });
 }
 
-/// Waits until the neighbour cache of `client` has the MAC address of `holder`. Nothing is sent, so only an announcement can
-/// bring that about.
+/// Waits until the neighbour cache of `client` has the MAC address of `holder`. Nothing is sent, so
+/// only an announcement can bring that about.
 fn wait_announced(client: &Container, address: Ipv4Addr, holder: &Container) -> Result<()> {
     let mac = mac_text(packets::mac(holder.netns(), "ethwe")?);
     wait_for("the announcement", LIMIT, || {
@@ -205,15 +209,16 @@ fn wait_announced(client: &Container, address: Ipv4Addr, holder: &Container) -> 
     })
 }
 
-/// Gives `client` a wrong MAC address for an address, which it does not verify before it sends a packet.
+/// Gives `client` a wrong MAC address for an address, which it does not verify before it sends a
+/// packet.
 fn make_stale(client: &Container, address: Ipv4Addr) -> Result<()> {
     let line =
         format!("ip neighbour replace {address} lladdr 02:00:00:00:00:07 nud stale dev ethwe");
     client.exec(&["sh", "-c", &line])?.ok().map(drop)
 }
 
-/// Checks that the outer hosts of a [`star`] resolve each other's addresses without the hub, which could otherwise forge
-/// or drop their messages.
+/// Checks that the outer hosts of a [`star`] resolve each other's addresses without the hub, which
+/// could otherwise forge or drop their messages.
 fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
     const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 35, 0, 100);
     lab.launch_all(&["--full-mesh-limit=2", "--ipv6"])?;
@@ -242,7 +247,7 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
         ])?
         .ok()?;
 
-    let raw = Sender::open(master.netns(), "ethwe")?;
+    let raw = FrameSender::open(master.netns(), "ethwe")?;
     let gratuitous = packets::arp_request(raw.mac, FLOATING, FLOATING);
     raw.send([0xff; 6], &packets::tagged(&[], ARP, &gratuitous))?;
     wait_announced(&client, FLOATING, &master)?;
@@ -261,16 +266,17 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
         client.wait_ping(target)?;
     }
 
-    // No host answers a probe from its own table. One that went through the hub would arrive there before the marker.
-    let wiretap = Sender::open(witness.netns(), "ethwe")?;
-    let asker = Sender::open(client.netns(), "ethwe")?;
+    // No host answers a probe from its own table. One that went through the hub would arrive there
+    // before the marker.
+    let wiretap = FrameSender::open(witness.netns(), "ethwe")?;
+    let requester = FrameSender::open(client.netns(), "ethwe")?;
     let [probe, marker] = [address, FLOATING].map(|target| {
-        let request = packets::arp_request(asker.mac, Ipv4Addr::UNSPECIFIED, target);
+        let request = packets::arp_request(requester.mac, Ipv4Addr::UNSPECIFIED, target);
         packets::tagged(&[], ARP, &request)
     });
 
-    asker.send([0xff; 6], &probe)?;
-    asker.send([0xff; 6], &marker)?;
+    requester.send([0xff; 6], &probe)?;
+    requester.send([0xff; 6], &marker)?;
     let arrived = wait_for("a probe at the hub", LIMIT, || {
         let frame = wiretap.receive()?;
         Ok([&probe, &marker]

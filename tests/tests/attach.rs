@@ -11,7 +11,8 @@ fn address(text: &str) -> Result<Ipv4Addr> {
     Ok(text.parse()?)
 }
 
-/// Returns the addresses of the container's interface `ethwe`, with prefix lengths, in the kernel's order.
+/// Returns the addresses of the container's interface `ethwe`, with prefix lengths, in the kernel's
+/// order.
 fn interface_addresses(container: &Container) -> Result<Vec<String>> {
     let text = netns::ip(&[
         "-n",
@@ -70,7 +71,8 @@ fn attach_accepts_all_forms_of_addresses() {
         let ps = host.weave(&["ps", &container.id()])?.ok()?;
         let words: Vec<&str> = ps.split_whitespace().collect();
         let listed = words.get(2..).unwrap_or_default().iter().copied();
-        // Each IPv4 address from the allocation range implies an IPv6 address, which `ps` also prints.
+        // Each IPv4 address from the allocation range implies an IPv6 address, which `ps` also
+        // prints.
         let mut listed: Vec<&str> = listed.filter(|cidr| !cidr.contains(':')).collect();
         listed.sort_unstable();
         let mut sorted = cidrs;
@@ -151,7 +153,8 @@ fn attach_refuses_invalid_addresses_and_unknown_containers() {
         host.launch(&[])?;
         let container = host.container("c")?;
 
-        // Invalid subnets: host bits are set, fewer than four addresses, outside the allocation range.
+        // Invalid subnets: host bits are set, fewer than four addresses, outside the allocation
+        // range.
         for (subnet, part) in [
             ("net:10.32.3.2/30", "10.32.3.2/30"),
             ("net:10.32.3.2/31", "10.32.3.2/31"),
@@ -262,7 +265,8 @@ fn ps_finds_containers_among_more_namespaces_than_it_may_open() {
         let host = lab.host(1)?;
         host.launch(&[])?;
 
-        // Attached containers are spread among the others, because a directory may be listed in any order.
+        // Attached containers are spread among the others, because a directory may be listed in any
+        // order.
         let mut attached = Vec::new();
         for group in 0..8 {
             attached.push(host.attached(&format!("c{group}"))?.0);

@@ -1,18 +1,19 @@
-//! Tests of bandwidth limits. A busy machine can only make a transfer slower, so the tests assert that none is faster
-//! than the limit allows. `cargo xtask bench services` measures the accuracy.
+//! Tests of bandwidth limits. A busy machine can only make a transfer slower, so the tests assert
+//! that none is faster than the limit allows. `cargo xtask bench services` measures the accuracy.
 
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use weave_overlay::fastdp::table::Hash;
+use weave_overlay::fastdp::table::BpfHashMap;
 use weave_tests::endpoints::Endpoint;
 use weave_tests::lab::{Host, Lab, Options, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::runtime::{self, Runtime};
 use weave_tests::traffic::bulk_tcp;
 
-/// Options of `attach` for the limit under test. `BYTES_PER_SECOND` and `BURST` are the same values in bytes.
+/// Options of `attach` for the limit under test. `BYTES_PER_SECOND` and `BURST` are the same values
+/// in bytes.
 const OPTIONS: [&str; 4] = ["--rate", "8mbit", "--burst", "16kb"];
 const BYTES_PER_SECOND: f64 = 1e6;
 const BURST: usize = 16 << 10;
@@ -31,7 +32,7 @@ fn buckets(host: &Host) -> Result<Vec<u64>> {
 /// Waits until the daemon has entered `count` rate-limited ports in the BPF map.
 fn wait_limited(host: &Host, count: usize) -> Result<()> {
     wait_for("the limited ports in the BPF map", LIMIT, || {
-        let ports = Hash::<u32, u32>::open(host.bpf_dir(), "LIMITED")?.entries()?;
+        let ports = BpfHashMap::<u32, u32>::open(host.bpf_dir(), "LIMITED")?.entries()?;
         Ok((ports.len() == count).then_some(()))
     })?;
     // The daemon answers only after it has finished the change, so this waits for the rest of it.
@@ -81,7 +82,8 @@ fn wait_ps(ps: impl Fn() -> Result<String>, end: &str) -> Result<()> {
     })
 }
 
-/// The paths lead to a container on the same host, to host 2 over the fast path, and to host 3 over sleeve.
+/// The paths lead to a container on the same host, to host 2 over the fast path, and to host 3 over
+/// sleeve.
 #[test]
 #[ignore = "needs root"]
 fn limits_apply_to_both_directions_of_every_path() {
@@ -133,7 +135,8 @@ fn limits_apply_to_both_directions_of_every_path() {
                 .container
                 .exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?
                 .ok()?;
-            // `-Mdo` sets the "don't fragment" flag. ping prints the MTU that the ICMP error reports.
+            // `-Mdo` sets the "don't fragment" flag. ping prints the MTU that the ICMP error
+            // reports.
             wait_for("the ICMP error", LIMIT, || {
                 let ping = limited.container.exec(&[
                     "ping",
@@ -182,8 +185,9 @@ fn limits_are_kept_repaired_and_removed() {
         host.kill_daemon()?;
         assert_both_limited(host, &limited, &other)?;
 
-        // The next daemon restores the limit after the port's queue and its IFB device (`weavebw…`) were deleted.
-        // `port` is a shell expression for the host's end of the limited container's veth pair.
+        // The next daemon restores the limit after the port's queue and its IFB device (`weavebw…`)
+        // were deleted. `port` is a shell expression for the host's end of the limited container's
+        // veth pair.
         let port = "$(tc qdisc | grep tbf | grep -o 'vethwe[^ ]*')";
         host.sh(&format!(
             "tc qdisc del dev {port} root; ip link del $(tc qdisc | grep -o 'weavebw[^ ]*')"
@@ -243,8 +247,8 @@ fn cni_sets_a_limit_for_each_direction() {
             json!({"ingressRate": 8_000_000, "ingressBurst": BURST * 8}),
             " ingress-rate=8mbit ingress-burst=16kb",
         )?;
-        // containerd capitalises the keys. A rate of 0 means no limit, and the huge burst is a placeholder that the
-        // plugin ignores.
+        // containerd capitalises the keys. A rate of 0 means no limit, and the huge burst is a
+        // placeholder that the plugin ignores.
         let containerd_limits =
             json!({"IngressRate": 0, "EgressRate": 4_000_000, "EgressBurst": u32::MAX});
         let sender = add("out", containerd_limits, " egress-rate=4mbit")?;

@@ -1,4 +1,5 @@
-//! Containers that are attached while hosts start, as restart policies, service units and scripts do after a boot.
+//! Containers that are attached while hosts start, as restart policies, service units and scripts
+//! do after a boot.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -6,15 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::lab::{Container, Host, Lab, Plan};
-use weave_tests::process::{Background, wait_for};
+use weave_tests::process::{BackgroundProcess, wait_for};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Background script that tries to attach a container until this succeeds, even before the daemon runs.
+/// Background script that tries to attach a container until this succeeds, even before the daemon
+/// runs.
 struct AttachLoop<'a> {
     container: Container,
     host: &'a Host,
-    attempts: Background,
+    attempts: BackgroundProcess,
 }
 
 impl<'a> AttachLoop<'a> {
@@ -51,7 +53,8 @@ fn check_distinct(addresses: &[Ipv4Addr]) -> Result<()> {
     Ok(())
 }
 
-/// Host 1 runs already. On hosts 2 and 3, scripts try to attach containers from before the launch of the daemon.
+/// Host 1 runs already. On hosts 2 and 3, scripts try to attach containers from before the launch
+/// of the daemon.
 #[test]
 #[ignore = "needs root"]
 fn containers_get_distinct_addresses_while_hosts_start() {
@@ -114,8 +117,8 @@ fn containers_get_distinct_addresses_when_a_third_host_connects_two() {
     });
 }
 
-/// Launches a daemon without an explicit peer name. The virtual hosts have the same machine ID, like cloned machines,
-/// so both derive the same peer name.
+/// Launches a daemon without an explicit peer name. The virtual hosts have the same machine ID,
+/// like cloned machines, so both derive the same peer name.
 fn launch_clone(host: &Host, args: &[&str]) -> Result<()> {
     let nick = host.name();
     host.weave(&[&["launch", "--nickname", &nick], args].concat())?
@@ -123,8 +126,8 @@ fn launch_clone(host: &Host, args: &[&str]) -> Result<()> {
         .map(drop)
 }
 
-/// The cloned host has run alone and attached a container before it joins. The host that the cluster knows must keep
-/// its peer name.
+/// The cloned host has run alone and attached a container before it joins. The host that the
+/// cluster knows must keep its peer name.
 #[test]
 #[ignore = "needs root"]
 fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
@@ -148,7 +151,8 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
                 "the containers have different addresses: {duplicate} and {address}"
             );
 
-            // The clone joins the cluster of the known host. It reports the duplicate address and becomes a third peer.
+            // The clone joins the cluster of the known host. It reports the duplicate address and
+            // becomes a third peer.
             member.launch(&[&known.address().to_string()])?;
             let (on_member, second) = member.attached("c2")?;
             clone

@@ -43,7 +43,8 @@ file=$(WEAVE_PASSWORD=$s-caller ALL_PROXY=http://user:$s-caller@example.org weav
 test "$(stat -c %a "$file")" = 600
 tar -xzf "$file"; cd weave-bugreport; grep -ra '' ."#;
 
-/// Fails if the text has a secret as it is, in hexadecimal, as a list of bytes, or anywhere inside Base64.
+/// Fails if the text has a secret as it is, in hexadecimal, as a list of bytes, or anywhere inside
+/// Base64.
 fn check_absent(text: &str, secrets: &[Vec<u8>]) -> Result<()> {
     let text = text.to_lowercase();
     for secret in secrets {
@@ -65,7 +66,8 @@ fn check_absent(text: &str, secrets: &[Vec<u8>]) -> Result<()> {
     Ok(())
 }
 
-/// Session keys never leave the daemon, so the test cannot know them. Fails if anything looks like a key and isn't `public`.
+/// Session keys never leave the daemon, so the test cannot know them. Fails if anything looks like
+/// a key and isn't `public`.
 fn check_no_unknown_keys(text: &str, public: &str) -> Result<()> {
     let key = regex::Regex::new(r"[0-9a-fA-F]{40,}|[A-Za-z0-9+/_-]{43}=|\[([0-9]{1,3}, ?){19}")?;
     for line in text.lines() {
@@ -99,7 +101,8 @@ fn word_after<'a>(text: &'a str, prefix: &str) -> Result<&'a str> {
     word.with_context(|| format!("no {prefix} in {text}"))
 }
 
-/// Moves the cluster to host keys. Returns the recovery key, the host's key, a token, and the proxy's TLS key.
+/// Moves the cluster to host keys. Returns the recovery key, the host's key, a token, and the
+/// proxy's TLS key.
 fn create_keys(host: &Systemd<'_>) -> Result<Vec<Vec<u8>>> {
     let created = host.sh("weave-ctl init")?;
     let recovery = word_after(&created, "WEAVE-RECOVERY-")?;

@@ -1,5 +1,5 @@
-//! Short chaos test: random actions on a cluster, then checks that it recovers. `cargo xtask soak --only chaos` and
-//! `--only packaged` run the long versions.
+//! Short chaos test: random actions on a cluster, then checks that it recovers. `cargo xtask soak
+//! --only chaos` and `--only packaged` run the long versions.
 
 use std::io::Write as _;
 use std::time::Duration;

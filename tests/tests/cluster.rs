@@ -97,7 +97,8 @@ fn connection_to_a_peer_that_starts_later_is_retried() {
     });
 }
 
-/// `weave prime` blocks until the address ring (the division of the range among peers) exists, which needs two peers.
+/// `weave prime` blocks until the address ring (the division of the range among peers) exists,
+/// which needs two peers.
 #[test]
 #[ignore = "needs root"]
 fn prime_waits_for_the_ring() {
@@ -154,7 +155,8 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
         let refused = first.weave(&["rmpeer", &second.name()])?.fails_with(1)?;
         ensure!(refused.contains("is still connected"), "{refused}");
 
-        // Once the peer is unreachable, `rmpeer` takes over its half of the default range: 2^19 addresses of a /12.
+        // Once the peer is unreachable, `rmpeer` takes over its half of the default range: 2^19
+        // addresses of a /12.
         second.kill_daemon()?;
         wait_for(
             "the lost peer to be shown as unreachable",
@@ -183,8 +185,8 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
     });
 }
 
-/// For some time, the other peers still regard a failed host as connected. `rmpeer` waits until they have noticed the
-/// failure.
+/// For some time, the other peers still regard a failed host as connected. `rmpeer` waits until
+/// they have noticed the failure.
 #[test]
 #[ignore = "needs root"]
 fn rmpeer_waits_until_a_failed_host_is_disconnected() {

@@ -1,4 +1,5 @@
-//! The CNI plugin: results of each version, addresses, failures, a stopped daemon, GC, concurrent calls.
+//! The CNI plugin: results of each version, addresses, failures, a stopped daemon, GC, concurrent
+//! calls.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -41,7 +42,8 @@ fn results_have_the_form_of_their_version() {
                 .ok()?;
             ensure!(printed["supportedVersions"] == json!(VERSIONS), "{printed}");
 
-            // ADD, CHECK and DEL work in each version. Results before 0.3.0 have `ip4` and `ip6` instead of `ips`.
+            // ADD, CHECK and DEL work in each version. Results before 0.3.0 have `ip4` and `ip6`
+            // instead of `ips`.
             let container = host.container("c")?;
             for version in VERSIONS {
                 let mut config = config(version);
@@ -88,7 +90,8 @@ fn results_have_the_form_of_their_version() {
                     ensure!(result["ips"][0]["interface"] == 1, "{result}");
                 }
 
-                // CHECK exists since version 0.4.0. It detects a missing route and a missing address.
+                // CHECK exists since version 0.4.0. It detects a missing route and a missing
+                // address.
                 let check = runtime.call(
                     "CHECK",
                     &container,
@@ -125,7 +128,8 @@ fn results_have_the_form_of_their_version() {
                 .error()?;
             ensure!(code == 1, "{code}");
 
-            // STATUS answers "not available" if the daemon needs more than a second, so the call is repeated.
+            // STATUS answers "not available" if the daemon needs more than a second, so the call is
+            // repeated.
             wait_for("the status", LIMIT, || {
                 let status =
                     runtime.run("weave-net", &[("CNI_COMMAND", "STATUS")], &config("1.1.0"))?;
@@ -149,7 +153,8 @@ fn open_socket(container: &Container) -> Result<UdpSocket> {
     })
 }
 
-/// A single UDP datagram, sent as soon as ADD returns and never repeated, must arrive and be answered.
+/// A single UDP datagram, sent as soon as ADD returns and never repeated, must arrive and be
+/// answered.
 #[test]
 #[ignore = "needs root"]
 fn the_first_packet_reaches_another_host() {
@@ -167,8 +172,8 @@ fn the_first_packet_reaches_another_host() {
             }
 
             let server = open_socket(&target)?;
-            // Each container reuses the addresses of the previous one with a new MAC address, so the target's neighbour
-            // cache is stale.
+            // Each container reuses the addresses of the previous one with a new MAC address, so
+            // the target's neighbour cache is stale.
             for (n, to) in both_families(target_address)
                 .repeat(4)
                 .into_iter()
@@ -223,7 +228,8 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
         let (_, why) = runtime.call("ADD", &other, "eth0", &chosen)?.error()?;
         ensure!(why.contains("already owned"), "{why}");
 
-        // A second interface can have another subnet and its own routes. Deleting it leaves the first one intact.
+        // A second interface can have another subnet and its own routes. Deleting it leaves the
+        // first one intact.
         let mut second = config("1.0.0");
         second["name"] = "red".into();
         second["ipam"] = json!({
@@ -244,7 +250,8 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
         runtime.call("DEL", &container, "net1", &second)?.ok()?;
         ensure!(addresses_of(&container, "eth0")? == ["10.40.1.77/24"]);
 
-        // `weave-ipam` only allocates an address, for a third-party plugin. It does not open the network namespace.
+        // `weave-ipam` only allocates an address, for a third-party plugin. It does not open the
+        // network namespace.
         let variables = [
             ("CNI_COMMAND", "ADD"),
             ("CNI_CONTAINERID", "x"),
@@ -277,8 +284,8 @@ fn failures_leave_nothing_behind() {
         let (first, first_address) = runtime.attached("first")?;
         let container = host.container("c")?;
 
-        // An ADD that fails in its last step removes the interface again. The kernel refuses the route, because its
-        // gateway is unreachable.
+        // An ADD that fails in its last step removes the interface again. The kernel refuses the
+        // route, because its gateway is unreachable.
         let mut late = config("1.0.0");
         late["ipam"] = json!({"routes": [{"dst": "10.99.0.0/16", "gw": "192.0.2.1"}]});
         let (_, why) = runtime.call("ADD", &container, "eth0", &late)?.error()?;
@@ -356,7 +363,8 @@ fn cni_requests_are_refused_or_saved_without_a_daemon() {
         let (stays, stays_address) = runtime.attached("stays")?;
         host.kill_daemon()?;
 
-        // STATUS fails with CNI error 50, "not available", and ADD with error 11, "try again later".
+        // STATUS fails with CNI error 50, "not available", and ADD with error 11, "try again
+        // later".
         let (code, _) = runtime
             .run("weave-net", &[("CNI_COMMAND", "STATUS")], &config("1.1.0"))?
             .error()?;
@@ -412,8 +420,8 @@ fn garbage_is_collected_in_its_own_network_only() {
 
         let collect = |config: &Value| runtime.run("weave-net", &[("CNI_COMMAND", "GC")], config);
 
-        // Without a list of valid attachments, GC releases only containers whose interface has vanished. `keep`, `lost`
-        // and `other` remain.
+        // Without a list of valid attachments, GC releases only containers whose interface has
+        // vanished. `keep`, `lost` and `other` remain.
         let (vanished, _) = runtime.attached("vanished")?;
         netns::destroy(vanished.netns())?;
         wait_for("the interface to vanish", LIMIT, || {
@@ -422,8 +430,8 @@ fn garbage_is_collected_in_its_own_network_only() {
         collect(&config("1.1.0"))?.ok()?;
         ensure!(runtime.attachments()? == 3);
 
-        // With a list, GC removes the unlisted attachments of this network, but not those of another network or of
-        // `weave attach`.
+        // With a list, GC removes the unlisted attachments of this network, but not those of
+        // another network or of `weave attach`.
         let mut valid = config("1.1.0");
         valid["cni.dev/valid-attachments"] =
             json!([{"containerID": keep.netns(), "ifname": "eth0"}]);
@@ -444,7 +452,8 @@ fn garbage_is_collected_in_its_own_network_only() {
         let (_, next) = runtime.attached("next")?;
         ensure!(next == lost_address, "{next}");
 
-        // Go writes an empty list as `null`. GC then removes all attachments of this network; only `other` remains.
+        // Go writes an empty list as `null`. GC then removes all attachments of this network; only
+        // `other` remains.
         collect(&set_and_clone(
             &mut config("1.1.0"),
             "cni.dev/valid-attachments",

@@ -1,4 +1,5 @@
-//! The CNI plugin with unusual calls: repeated, invalid, chained, and for several interfaces of one container.
+//! The CNI plugin with unusual calls: repeated, invalid, chained, and for several interfaces of one
+//! container.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -26,7 +27,8 @@ fn config_with(key: &str, value: Value) -> Value {
 #[ignore = "needs root"]
 fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
     test("cni-refused", |runtime, container| {
-        // ADD refuses each invalid configuration and leaves nothing behind. DEL with the same configuration succeeds.
+        // ADD refuses each invalid configuration and leaves nothing behind. DEL with the same
+        // configuration succeeds.
         for invalid in [
             config_with(
                 "runtimeConfig",
@@ -66,7 +68,8 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
             .collect();
         ensure!(results.len() == 1, "{results:?}");
 
-        // Another network cannot use the same interface name, and its DEL leaves the existing attachment intact.
+        // Another network cannot use the same interface name, and its DEL leaves the existing
+        // attachment intact.
         let other = config_with("name", json!("other"));
         runtime.call("ADD", container, "eth0", &other)?.error()?;
         runtime.call("DEL", container, "eth0", &other)?.ok()?;
@@ -127,8 +130,9 @@ fn further_interfaces_of_a_container_work() {
             client.wait_ping(target)?;
         }
 
-        // In a chain of plugins, the result extends `prevResult`, which has two addresses and two interfaces. The new
-        // interface gets no IPv6 address, because IPv6 needs an MTU of at least 1280 bytes.
+        // In a chain of plugins, the result extends `prevResult`, which has two addresses and two
+        // interfaces. The new interface gets no IPv6 address, because IPv6 needs an MTU of at least
+        // 1280 bytes.
         let mut mtu_limit = config_with("mtu", json!(1200));
         mtu_limit["prevResult"] = first.clone();
         let third = runtime.call("ADD", container, "net2", &mtu_limit)?.ok()?;
@@ -150,7 +154,8 @@ fn further_interfaces_of_a_container_work() {
     });
 }
 
-/// The reference plugin `bridge` creates the interface, and uses `weave-ipam` only to allocate its address.
+/// The reference plugin `bridge` creates the interface, and uses `weave-ipam` only to allocate its
+/// address.
 #[test]
 #[ignore = "needs root"]
 fn another_plugin_gets_addresses_from_weave_ipam() {

@@ -1,5 +1,5 @@
-//! The CNI plugin and its installed configuration under real clients: cnitool, containerd's CRI and podman. The calls
-//! of Nomad are replayed.
+//! The CNI plugin and its installed configuration under real clients: cnitool, containerd's CRI and
+//! podman. The calls of Nomad are replayed.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
@@ -18,7 +18,8 @@ use weave_tests::runtime::{Runtime, address};
 /// Address that users choose in these tests.
 const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 77);
 
-/// Runs a test with the plugins on one host. The other arguments of `body` are a second host and a container there.
+/// Runs a test with the plugins on one host. The other arguments of `body` are a second host and a
+/// container there.
 fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Host, &Endpoint) -> Result<()>) {
     Plan::mesh(2)
         .dual_stack()
@@ -69,7 +70,8 @@ fn cnitool_adds_checks_and_deletes() {
 
         let pod = host.container("pod")?;
         let cnitool = |verb: &str| {
-            // cnitool keeps results in /var/lib/cni, so a private mount namespace puts the test's directory at /var/lib.
+            // cnitool keeps results in /var/lib/cni, so a private mount namespace puts the test's
+            // directory at /var/lib.
             let script = "mount --bind \"$0\" /var/lib && exec \"$@\"";
             let mut command = host.command("unshare")?;
             command
@@ -178,8 +180,8 @@ fn podman_attaches_containers() {
                 "has no podman 4; later ones have no CNI"
             );
 
-            // A container has the chosen address, which podman reports, and a published port. `rest` holds the arguments
-            // that both `podman run` commands share.
+            // A container has the chosen address, which podman reports, and a published port.
+            // `rest` holds the arguments that both `podman run` commands share.
             let rest = format!(
                 "--network weave --cgroup-parent /{} --rootfs {}/image /bin/busybox",
                 host.netns(),
@@ -211,8 +213,9 @@ fn podman_attaches_containers() {
     );
 }
 
-/// Nomad calls the plugins through go-cni (client/allocrunner/networking_cni.go): the container ID is that of the
-/// allocation, each port is mapped for TCP and UDP, and the keys of a mapping start with capitals.
+/// Nomad calls the plugins through go-cni (client/allocrunner/networking_cni.go): the container ID
+/// is that of the allocation, each port is mapped for TCP and UDP, and the keys of a mapping start
+/// with capitals.
 #[test]
 #[ignore = "needs root"]
 fn calls_of_nomad_are_replayed() {
@@ -267,7 +270,8 @@ fn calls_of_nomad_are_replayed() {
             );
             far.wait_ping(address(&result)?)?;
 
-            // The published port is reachable from another host, this host, the task itself, and a container beside it.
+            // The published port is reachable from another host, this host, the task itself, and a
+            // container beside it.
             let _server = Server::start(task.netns(), 80, "task")?;
             let (neighbour, _) = runtime.attached("neighbour")?;
             for client in [other.netns(), host.netns(), task.netns(), neighbour.netns()] {
@@ -297,8 +301,8 @@ fn calls_of_nomad_are_replayed() {
                 )?
                 .ok()?;
 
-            // DEL runs in reverse order. It must succeed if only an empty file is left of the network namespace, which can
-            // happen with Nomad's Docker driver.
+            // DEL runs in reverse order. It must succeed if only an empty file is left of the
+            // network namespace, which can happen with Nomad's Docker driver.
             let left = host.run_dir().join("netns");
             fs::write(&left, "")?;
             for position in [1, 0] {

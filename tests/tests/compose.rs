@@ -6,20 +6,21 @@ use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
 const PAGE: &str = include_str!("../../docs/reference/compose.md");
-/// Script that creates images with the names in the Compose file. Their first process ends on SIGTERM.
+/// Script that creates images with the names in the Compose file. Their first process ends on
+/// SIGTERM.
 const IMAGES: &str = r#"
 for name in nginx postgres redis; do
     docker import --change 'CMD ["sh", "-c", "trap exit TERM; sleep 100000 & wait"]' "$1/image.tar" $name || exit 1
 done"#;
 
 /// Docker host on which a user follows docs/reference/compose.md.
-struct Server<'a> {
+struct ComposeServer<'a> {
     engine: Engine<'a>,
     /// Directory of the Compose file.
     project: String,
 }
 
-impl<'a> Server<'a> {
+impl<'a> ComposeServer<'a> {
     fn start(lab: &'a Lab, number: usize) -> Result<Self> {
         let host = lab.host(number)?;
         let engine = Engine::start(host)?;
@@ -86,8 +87,8 @@ impl<'a> Server<'a> {
         Ok(found)
     }
 
-    /// Waits until each container of `service` resolves `name` to exactly these IPv4 addresses, and reaches it. With no
-    /// addresses, waits until the name is unknown.
+    /// Waits until each container of `service` resolves `name` to exactly these IPv4 addresses, and
+    /// reaches it. With no addresses, waits until the name is unknown.
     fn wait_found(&self, service: &str, name: &str, addresses: &[String]) -> Result<()> {
         for container in self.containers(service)? {
             wait_for(
@@ -121,9 +122,9 @@ impl<'a> Server<'a> {
 #[ignore = "needs root, Compose 2"]
 fn services_on_three_servers_find_each_other() {
     Plan::mesh(3).test("compose", |lab: &Lab| {
-        let first = Server::start(lab, 1)?;
-        let mut second = Server::start(lab, 2)?;
-        let third = Server::start(lab, 3)?;
+        let first = ComposeServer::start(lab, 1)?;
+        let mut second = ComposeServer::start(lab, 2)?;
+        let third = ComposeServer::start(lab, 3)?;
 
         let peer = first.engine.host().address().to_string();
         let subnet = "--ipalloc-default-subnet=10.32.0.0/13";
@@ -182,7 +183,8 @@ fn services_on_three_servers_find_each_other() {
         // The first command of a new container can already resolve names.
         first.compose(&["run", "--rm", "web", "ping", "-c1", "-W60", "db"])?;
 
-        // Names on other networks of the container are still resolved, also while the daemon does not run.
+        // Names on other networks of the container are still resolved, also while the daemon does
+        // not run.
         let docker = |args: &[&str]| first.engine.docker(args)?.ok();
         docker(&["network", "create", "back"])?;
         first.engine.run("aside", "back")?;

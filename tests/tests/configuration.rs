@@ -19,7 +19,8 @@ fn ttl(host: &Host) -> Result<u32> {
     Ok(host.report()?.dns.unwrap_or_default().ttl)
 }
 
-/// Kills the daemon, and waits until its successor runs with the last valid configuration and reports `problem`.
+/// Kills the daemon, and waits until its successor runs with the last valid configuration and
+/// reports `problem`.
 fn kill_and_wait_for_fallback(host: &Host, problem: &str) -> Result<()> {
     let pid = host.reported_pid()?;
     host.sh(&format!("kill -KILL {pid}"))?;

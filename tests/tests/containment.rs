@@ -1,5 +1,6 @@
-//! Tests that three kinds of misbehaviour do no harm: a container that renames its interface can still be detached,
-//! other machines cannot query WeaveDNS, and hosts that have lost their data never create a second address ring.
+//! Tests that three kinds of misbehaviour do no harm: a container that renames its interface can
+//! still be detached, other machines cannot query WeaveDNS, and hosts that have lost their data
+//! never create a second address ring.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -9,7 +10,8 @@ use weave_tests::engine::need;
 use weave_tests::lab::{Container, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// Runs `ip` in the container once for each command in `script`. The commands are separated by `"; "`.
+/// Runs `ip` in the container once for each command in `script`. The commands are separated by `";
+/// "`.
 fn ip_commands(container: &Container, script: &str) -> Result<()> {
     for line in script.split("; ") {
         let args: Vec<&str> = ["-n", container.netns()]
@@ -32,8 +34,8 @@ fn detach_works_after_a_container_changed_its_interfaces() {
         let (renaming, address) = first.attached("hiding")?;
         renaming.wait_ping(target)?;
 
-        // The container renames its interface and creates a decoy with the original name. `detach` must still
-        // disconnect it and release its address.
+        // The container renames its interface and creates a decoy with the original name. `detach`
+        // must still disconnect it and release its address.
         ip_commands(
             &renaming,
             "link set ethwe down; link set ethwe name evil0; link set evil0 up; \
@@ -52,8 +54,9 @@ fn detach_works_after_a_container_changed_its_interfaces() {
         );
         next.wait_ping(target)?;
 
-        // The container moves its interface to another network namespace, which clears both addresses, and adds one
-        // again there. Detaching that address must block it, and detaching the other must remove the interface.
+        // The container moves its interface to another network namespace, which clears both
+        // addresses, and adds one again there. Detaching that address must block it, and detaching
+        // the other must remove the interface.
         let (moving, address) = first.attached("moving")?;
         first.attach(&moving, &["10.2.1.1/24"])?;
         let nested = first.container("nested")?;
@@ -105,7 +108,8 @@ fn other_machines_cannot_query_weave_dns() {
                 ensure!(answer.contains(server), "{answer}");
             }
 
-            // WeaveDNS refuses queries that arrive through the underlay instead of the overlay, for any domain.
+            // WeaveDNS refuses queries that arrive through the underlay instead of the overlay, for
+            // any domain.
             let via = first.address().to_string();
             netns::ip(&["-n", second.netns(), "route", "add", server, "via", &via])?;
             for name in ["one.weave.local", "www.example"] {
@@ -131,7 +135,8 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
             || Ok(first.data_dir().join("weave.member").exists().then_some(())),
         )?;
 
-        // The host loses its database and starts while it is cut off from its peer. It must report the loss.
+        // The host loses its database and starts while it is cut off from its peer. It must report
+        // the loss.
         first.weave(&["stop"])?.ok()?;
         fs::write(first.data_dir().join("weave.redb"), "")?;
         lab.link(first, false)?;
@@ -141,7 +146,8 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
             ensure!(printed.contains("host's data is lost"), "{printed}");
         }
 
-        // Once reconnected, it rejoins the existing address ring and allocates no address that is in use.
+        // Once reconnected, it rejoins the existing address ring and allocates no address that is
+        // in use.
         lab.link(first, true)?;
         let (_c, new) = first.attached("c")?;
         ensure!(new != used && new != kept, "{new} is in use");
@@ -170,7 +176,8 @@ fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
             fs::remove_dir_all(host.data_dir())?;
         }
 
-        // The third host is on nobody's command line, and the first has no container. Both are known nevertheless.
+        // The third host is on nobody's command line, and the first has no container. Both are
+        // known nevertheless.
         first.launch(&[])?;
         second.launch(&[&peer])?;
         first.wait_connection_to(second, &["established"])?;

@@ -1,5 +1,5 @@
-//! Full, read-only and emptied data directories: only requests that must be saved fail, and the daemon recovers when the
-//! disk does.
+//! Full, read-only and emptied data directories: only requests that must be saved fail, and the
+//! daemon recovers when the disk does.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicUsize;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::lab::{Host, Lab, Plan, netns};
-use weave_tests::load::{self, Answer, CONTROL, Request};
+use weave_tests::load::{self, CONTROL, Request, TimedResponse};
 use weave_tests::process::{self, LIMIT, wait_for};
 
 /// Small file system, mounted at a directory.
@@ -56,8 +56,9 @@ impl Drop for Disk {
     }
 }
 
-/// Requests an address for `id` from the daemon's HTTP API. A refusal is returned as an answer, not as an error.
-fn allocate(host: &Host, id: &str) -> Result<Answer> {
+/// Requests an address for `id` from the daemon's HTTP API. A refusal is returned as an answer, not
+/// as an error.
+fn allocate(host: &Host, id: &str) -> Result<TimedResponse> {
     let script = [vec![Request::allocate(id)]];
     let result = netns::inside(host.netns(), || {
         load::run(CONTROL.parse()?, &script, LIMIT, &AtomicUsize::new(0))
@@ -105,7 +106,8 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         let (a, _) = first.attached("a")?;
         let (_, there) = second.attached("b")?;
 
-        // The disks for data and for the log fill up. Some allocations may still fit into the existing database file.
+        // The disks for data and for the log fill up. Some allocations may still fit into the
+        // existing database file.
         disk.fill()?;
         log.fill()?;
         let allocated = allocate_until_refused(first, "x")?;
@@ -138,7 +140,8 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         ensure!(first.weave(&["doctor"])?.to_string().contains("not-saved"));
         ensure!(first.page("/metrics")?.contains("\nweave_disk_refuses 1\n"));
 
-        // The daemon starts with a full disk. It knows all confirmed allocations, and not the refused one.
+        // The daemon starts with a full disk. It knows all confirmed allocations, and not the
+        // refused one.
         first.kill_daemon()?;
         first.launch(&["--resume"])?;
         first.wait_connections(1, "established")?;
@@ -173,7 +176,8 @@ fn allocations_resume_after_a_read_only_or_emptied_disk() {
         host.launch(&[])?;
         let (container, address) = host.attached("a")?;
 
-        // The daemon starts with a read-only disk. It refuses new allocations, but serves existing ones.
+        // The daemon starts with a read-only disk. It refuses new allocations, but serves existing
+        // ones.
         host.weave(&["stop"])?.ok()?;
         disk.run(&["mount", "-o", "remount,ro"])?;
         host.launch(&["--resume"])?;
@@ -188,8 +192,8 @@ fn allocations_resume_after_a_read_only_or_emptied_disk() {
         disk.run(&["mount", "-o", "remount,rw"])?;
         wait_allocated(host, "b")?;
 
-        // After all files in the directory are deleted, the running daemon saves its complete state again, so the next
-        // daemon knows all allocations.
+        // After all files in the directory are deleted, the running daemon saves its complete state
+        // again, so the next daemon knows all allocations.
         for entry in fs::read_dir(host.data_dir())? {
             let path = entry?.path();
             if path.is_file() {

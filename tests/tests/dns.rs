@@ -119,7 +119,8 @@ fn all_hosts_answer_queries_alike() {
             "{answer:?} on the host of {own}"
         );
 
-        // Names that differ only in case are the same name. Responses keep the case in which the name was added.
+        // Names that differ only in case are the same name. Responses keep the case in which the
+        // name was added.
         lab.grant(second, "192.0.2.0/24")?;
         weave_silently(second, "dns-add 192.0.2.9 -h WEB.weave.LOCAL")?;
         let joined = sorted(&[&addresses[..], &[Ipv4Addr::new(192, 0, 2, 9)]].concat());
@@ -130,7 +131,8 @@ fn all_hosts_answer_queries_alike() {
         wait_short(first, "web.weave.local", &all)?;
         wait_short(first, "-x 192.0.2.9", &[])?;
 
-        // A known name without the requested record type gets an empty NOERROR response, an unknown name NXDOMAIN.
+        // A known name without the requested record type gets an empty NOERROR response, an unknown
+        // name NXDOMAIN.
         weave_silently(first, "dns-add 192.0.2.10 -h outside.weave.local")?;
         for (question, code) in [
             ("web.weave.local MX", "NOERROR"),
@@ -155,7 +157,8 @@ fn all_hosts_answer_queries_alike() {
         weave(first, "hide")?;
         wait_short(third, "one.weave.local", &[])?;
 
-        // `dns-remove` removes only this container's address from a shared name, as in a rolling replacement.
+        // `dns-remove` removes only this container's address from a shared name, as in a rolling
+        // replacement.
         let Some(old) = containers.first() else {
             anyhow::bail!("no container was attached")
         };
@@ -300,8 +303,8 @@ fn dns_options_commands_and_response_sizes() {
             ensure!(message.contains(part), "{wrong}: {message}");
         }
 
-        // Fifty addresses exceed the size of a plain DNS packet over UDP (512 bytes). `dig` gets all of them with each
-        // option, because it retries over TCP after a truncated response.
+        // Fifty addresses exceed the size of a plain DNS packet over UDP (512 bytes). `dig` gets
+        // all of them with each option, because it retries over TCP after a truncated response.
         let fifty: Vec<String> = (1..=50).map(|n| format!("198.51.100.{n}")).collect();
         weave_silently(
             host,
@@ -345,7 +348,8 @@ fn dns_options_commands_and_response_sizes() {
             "{off}"
         );
 
-        // Without a daemon, `dns-args` fails silently with exit status 7, and `dns-add` prints an error.
+        // Without a daemon, `dns-args` fails silently with exit status 7, and `dns-add` prints an
+        // error.
         other.weave(&["stop"])?.ok()?;
         let stopped = other.weave(&["dns-args"])?;
         ensure!(
@@ -369,8 +373,8 @@ mod upstream {
 
     use anyhow::Result;
 
-    /// Answers queries: `192.0.2.99` for type A, `outside.example.` for PTR, `10 mail.example.` for MX, and NXDOMAIN
-    /// for names that start with `nope`.
+    /// Answers queries: `192.0.2.99` for type A, `outside.example.` for PTR, `10 mail.example.` for
+    /// MX, and NXDOMAIN for names that start with `nope`.
     pub fn serve(socket: &UdpSocket, stop: &AtomicBool) -> Result<()> {
         socket.set_read_timeout(Some(Duration::from_millis(50)))?;
         let mut buffer = [0; 1500];
@@ -386,7 +390,8 @@ mod upstream {
 
     /// Builds the response to a query (RFC 1035, section 4.1); `None` if the query is too short.
     fn answer(query: &[u8]) -> Option<Vec<u8>> {
-        // The question follows the 12-byte header: a name that ends with a zero byte, then type and class.
+        // The question follows the 12-byte header: a name that ends with a zero byte, then type and
+        // class.
         let name = query.get(12..)?;
         let end = 12 + name.iter().position(|byte| *byte == 0)? + 1;
         let question = query.get(12..end + 4)?;
@@ -402,8 +407,8 @@ mod upstream {
         };
         let has_answer = !missing && !data.is_empty();
 
-        // Header: the query's ID; flags (response, recursion desired and available, code 3 for NXDOMAIN); the numbers
-        // of questions, answers, authority records and additional records.
+        // Header: the query's ID; flags (response, recursion desired and available, code 3 for
+        // NXDOMAIN); the numbers of questions, answers, authority records and additional records.
         let mut out = query.get(..2)?.to_vec();
         out.extend([
             0x81,
@@ -420,7 +425,8 @@ mod upstream {
         out.extend(question);
 
         if has_answer {
-            // Record: a pointer to the name at offset 12, type, class IN, a TTL of 60 s, data length, data.
+            // Record: a pointer to the name at offset 12, type, class IN, a TTL of 60 s, data
+            // length, data.
             out.extend([0xc0, 12]);
             out.extend(kind.to_be_bytes());
             out.extend([0, 1, 0, 0, 0, 60, 0, u8::try_from(data.len()).ok()?]);
@@ -472,7 +478,8 @@ fn queries_for_other_domains_are_forwarded() {
             ensure!(status(&dig(host, "www.weave.local")?) == "NXDOMAIN");
             ensure!(weave(host, "dns-lookup www.example.com")? == "192.0.2.99\n");
 
-            // Forwarding continues after resolv.conf has changed. A unit test of weave-dns-server covers the switch of servers.
+            // Forwarding continues after resolv.conf has changed. A unit test of weave-dns-server
+            // covers the switch of servers.
             std::fs::write(
                 &resolv,
                 format!("# changed\nnameserver {}\n", world.address()),

@@ -1,4 +1,5 @@
-//! WeaveDNS for Docker containers: names of attached containers, their resolv.conf, and their hosts files.
+//! WeaveDNS for Docker containers: names of attached containers, their resolv.conf, and their hosts
+//! files.
 
 use std::net::{Ipv4Addr, UdpSocket};
 
@@ -7,8 +8,8 @@ use weave_tests::engine::{Engine, GATEWAY, directory, need};
 use weave_tests::lab::{Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
-/// Script that creates the image `names`: the image `box` with the program `getent` of glibc, and a program that
-/// resolves names through musl.
+/// Script that creates the image `names`: the image `box` with the program `getent` of glibc, and a
+/// program that resolves names through musl.
 const IMAGE: &str = r#"
 cd "$1" && cp -r image names && mkdir -p names/etc
 cp "$(command -v getent)" names/bin/getent && for file in $(ldd "$(command -v getent)" | grep -o '/[^ ]*'); do
@@ -43,11 +44,11 @@ tar -C names -cf names.tar . && docker import names.tar names
 const RESOLVERS: [&[&str]; 2] = [&["getent", "ahostsv4"], &["musl"]];
 
 /// Docker engine with the image `names`.
-struct World<'a> {
+struct ResolverEngine<'a> {
     engine: Engine<'a>,
 }
 
-impl<'a> World<'a> {
+impl<'a> ResolverEngine<'a> {
     fn start(host: &'a Host) -> Result<Self> {
         for program in ["getent", "musl-gcc"] {
             need(program)?;
@@ -112,7 +113,8 @@ impl<'a> World<'a> {
     }
 }
 
-/// Launches the daemon with WeaveDNS on the address of Docker's bridge, and without upstream name servers.
+/// Launches the daemon with WeaveDNS on the address of Docker's bridge, and without upstream name
+/// servers.
 fn launch(host: &Host, args: &[&str]) -> Result<()> {
     let listen = format!("--dns-listen-address={GATEWAY}:53");
     host.launch(&[&[listen.as_str(), "--resolv-conf=/dev/null"][..], args].concat())
@@ -135,7 +137,8 @@ fn wait_finding(engine: &Engine<'_>, text: &str) -> Result<()> {
     })
 }
 
-/// Waits until a name of the cluster fails with a temporary error at the address of Docker's bridge.
+/// Waits until a name of the cluster fails with a temporary error at the address of Docker's
+/// bridge.
 fn wait_standby_answer(host: &Host) -> Result<()> {
     wait_for("an answer from the standby process", LIMIT, || {
         for transport in ["+notcp", "+tcp"] {
@@ -148,7 +151,8 @@ fn wait_standby_answer(host: &Host) -> Result<()> {
     })
 }
 
-/// Waits until `server` resolves `db.weave.local` to `db` for the network namespace `from`, over UDP and TCP.
+/// Waits until `server` resolves `db.weave.local` to `db` for the network namespace `from`, over
+/// UDP and TCP.
 fn wait_answer(from: &str, server: &str, db: Ipv4Addr) -> Result<()> {
     wait_for(&format!("an answer from {server}"), LIMIT, || {
         for transport in ["+notcp", "+tcp"] {
@@ -171,7 +175,7 @@ fn wait_answer(from: &str, server: &str, db: Ipv4Addr) -> Result<()> {
 fn port_53_stays_free_after_init_and_conflicts_are_named() {
     Plan::mesh(1).without_keys().test("port53", |lab: &Lab| {
         let host = lab.host(1)?;
-        let world = World::start(host)?;
+        let world = ResolverEngine::start(host)?;
         let weave = |args: &[&str]| world.engine.weave(args)?.ok();
 
         // `launch` binds the port, as Weave Net does.
@@ -224,7 +228,8 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         wait_standby_answer(host)?;
         host.sh("docker kill args later")?;
 
-        // Whoever takes the port of a stopped daemon gets no query, and does not keep the next one from answering.
+        // Whoever takes the port of a stopped daemon gets no query, and does not keep the next one
+        // from answering.
         weave(&["stop"])?;
         let _squatter = wait_for("the port", LIMIT, || {
             netns::inside(host.netns(), || Ok(Some(UdpSocket::bind("0.0.0.0:6753")?)))
@@ -249,7 +254,7 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
 fn attached_docker_containers_have_dns_names() {
     Plan::mesh(2).test("dnsdocker", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
-        let world = World::start(host)?;
+        let world = ResolverEngine::start(host)?;
         launch(host, &["--ipalloc-init=consensus=1"])?;
         let peer = host.address_towards(other)?.to_string();
         other.launch(&[
@@ -258,7 +263,8 @@ fn attached_docker_containers_have_dns_names() {
             &peer,
         ])?;
 
-        // The domain is part of the host name (`ant`), given separately (`bee`), or missing (`cat`).
+        // The domain is part of the host name (`ant`), given separately (`bee`), or missing
+        // (`cat`).
         world.run("ant", &["--hostname", "ant.weave.local"])?;
         world.run("bee", &["--hostname", "bee", "--domainname", "weave.local"])?;
         world.run("cat", &["--hostname", "cat"])?;
@@ -273,8 +279,8 @@ fn attached_docker_containers_have_dns_names() {
         let b = world.attach("bee")?;
         world.attach("cat")?;
 
-        // Names can be resolved with and without the domain, in any case. A container finds its own name in its hosts
-        // file, which Docker writes.
+        // Names can be resolved with and without the domain, in any case. A container finds its own
+        // name in its hosts file, which Docker writes.
         for (from, name, address) in [
             ("bee", "ant.weave.local", a),
             ("cat", "ant", a),
@@ -331,7 +337,8 @@ fn attached_docker_containers_have_dns_names() {
             .ok()?;
         world.wait_resolved("ant", "dog", &[])?;
 
-        // The previous name servers remain in resolv.conf, so that they are used while the daemon does not run.
+        // The previous name servers remain in resolv.conf, so that they are used while the daemon
+        // does not run.
         let during = world.resolv_conf("ant")?;
         ensure!(before.lines().all(|line| during.contains(line)), "{during}");
 
@@ -359,7 +366,7 @@ fn attached_docker_containers_have_dns_names() {
 fn names_follow_starts_and_stops_of_containers() {
     Plan::members(1).test("dnsrounds", |lab: &Lab| {
         let host = lab.host(1)?;
-        let world = World::start(host)?;
+        let world = ResolverEngine::start(host)?;
         let domain = "--dns-domain=Corp.example.";
         launch(host, &[domain])?;
         let weave = |args: &[&str]| world.engine.weave(args)?.ok();
@@ -404,7 +411,8 @@ fn names_follow_starts_and_stops_of_containers() {
             ensure!(webs == 2, "round {round}: {entries}");
         }
 
-        // `dns-add` without a name uses the container's host name. All names of a container are removed with it.
+        // `dns-add` without a name uses the container's host name. All names of a container are
+        // removed with it.
         world.run("dog", &["--hostname", "dog.corp.example"])?;
         let dog = weave(&["attach", "--without-dns", "dog"])?.trim().parse()?;
         wait_lookup(host, "dog", &[])?;
@@ -442,11 +450,11 @@ fn names_follow_starts_and_stops_of_containers() {
 fn containers_keep_their_own_hosts_entries_and_name_servers() {
     Plan::members(1).test("dnsfiles", |lab: &Lab| {
         let host = lab.host(1)?;
-        let world = World::start(host)?;
+        let world = ResolverEngine::start(host)?;
         launch(host, &[])?;
 
-        // `--rewrite-hosts` enters all attached addresses into the hosts file. Entries from `docker run --add-host` are
-        // kept, unless `attach --add-host` gives the same name.
+        // `--rewrite-hosts` enters all attached addresses into the hosts file. Entries from `docker
+        // run --add-host` are kept, unless `attach --add-host` gives the same name.
         let options = [
             "--hostname",
             "ant.weave.local",
@@ -485,7 +493,8 @@ fn containers_keep_their_own_hosts_entries_and_name_servers() {
         ensure!(!hosts.contains("10.0.0.8"), "{hosts}");
         world.wait_resolved("ant", "db", &[Ipv4Addr::new(10, 0, 0, 7)])?;
 
-        // `--rewrite-hosts` fails for a plain network namespace, which has no hosts file, and attaches nothing.
+        // `--rewrite-hosts` fails for a plain network namespace, which has no hosts file, and
+        // attaches nothing.
         let blue = host.container("blue")?;
         let message = host
             .weave(&["attach", "--rewrite-hosts", &blue.id()])?
@@ -509,8 +518,9 @@ fn containers_keep_their_own_hosts_entries_and_name_servers() {
         );
         ensure!(world.resolv_conf("bee")? == kept);
 
-        // A container that is started with the output of `dns-args` uses WeaveDNS without `--with-dns`. Scripts pass
-        // the other arguments of `docker run` to `dns-args`, which must accept them.
+        // A container that is started with the output of `dns-args` uses WeaveDNS without
+        // `--with-dns`. Scripts pass the other arguments of `docker run` to `dns-args`, which must
+        // accept them.
         let args = host
             .weave(&["dns-args", "-h", "cat.weave.local", "--name=cat"])?
             .ok()?;
@@ -557,7 +567,8 @@ fn lookup_addresses(host: &Host, name: &str) -> Result<Vec<Ipv4Addr>> {
     text.lines().map(|line| Ok(line.parse()?)).collect()
 }
 
-/// Docker's masquerading rule gives the host's own queries to the address of Docker's bridge another source address.
+/// Docker's masquerading rule gives the host's own queries to the address of Docker's bridge
+/// another source address.
 #[test]
 #[ignore = "needs root"]
 fn a_docker_host_resolves_names_and_its_neighbours_do_not() {

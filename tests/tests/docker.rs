@@ -1,4 +1,5 @@
-//! Tests of `attach`, `detach` and `ps` with Docker containers, and release of addresses when containers are removed.
+//! Tests of `attach`, `detach` and `ps` with Docker containers, and release of addresses when
+//! containers are removed.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
             "{message}"
         );
 
-        // Unknown and stopped containers, and those in the host's network namespace, are refused and get no address.
+        // Unknown and stopped containers, and those in the host's network namespace, are refused
+        // and get no address.
         let engine = Engine::start(host)?;
         engine.run("hosty", "host")?;
         engine
@@ -88,8 +90,8 @@ fn the_address_of_a_removed_container_is_released() {
             "the container has another address after a restart"
         );
 
-        // The daemon pauses up to 20 s between its attempts to reach Docker, so the time limit for the release below
-        // starts only once it is connected.
+        // The daemon pauses up to 20 s between its attempts to reach Docker, so the time limit for
+        // the release below starts only once it is connected.
         wait_for("the subscription to Docker's events", LIMIT, || {
             Ok(host
                 .log()

@@ -1,5 +1,6 @@
-//! Containers on a real Docker engine are attached before their command starts, and again after each restart, whether
-//! they wait with the program `/w/w` or were attached by `weave attach` (control.md 4.3, 4.4, 4.7; cli.md 8.5).
+//! Containers on a real Docker engine are attached before their command starts, and again after
+//! each restart, whether they wait with the program `/w/w` or were attached by `weave attach`
+//! (control.md 4.3, 4.4, 4.7; cli.md 8.5).
 
 use std::fs;
 use std::time::Duration;
@@ -14,7 +15,8 @@ const CONTAINER_LIMIT: Duration = Duration::from_secs(90);
 /// Subnet with 14 addresses, for short-lived containers.
 const SMALL_SUBNET: &str = "10.32.200.0/28";
 
-/// Creates containers whose command waits until they are attached, with the same options that the API proxy uses.
+/// Creates containers whose command waits until they are attached, with the same options that the
+/// API proxy uses.
 struct WaitingContainers<'a> {
     engine: &'a Engine<'a>,
     directory: String,
@@ -45,7 +47,8 @@ impl<'a> WaitingContainers<'a> {
     }
 }
 
-/// Returns address and prefix length of `ethwe` in a running container; `None` if there is no address.
+/// Returns address and prefix length of `ethwe` in a running container; `None` if there is no
+/// address.
 fn address(engine: &Engine<'_>, name: &str) -> Result<Option<String>> {
     let shown = engine.docker(&[
         "exec", name, "ip", "-4", "-o", "address", "show", "dev", "ethwe",
@@ -73,8 +76,8 @@ fn import_bare(host: &Host) -> Result<()> {
         .map(drop)
 }
 
-/// Checks that waiting works without a shell and libraries, for any user, and with a read-only root file system, and
-/// that errors have the same texts as in Weave Net.
+/// Checks that waiting works without a shell and libraries, for any user, and with a read-only root
+/// file system, and that errors have the same texts as in Weave Net.
 fn check_any_image(waiting: &WaitingContainers<'_>) -> Result<()> {
     let shown = waiting.docker(
         "run",
@@ -126,8 +129,8 @@ fn check_any_image(waiting: &WaitingContainers<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks the two other versions of the waiting program: `w-noop` does not wait, `w-nomcast` does not wait for
-/// multicast.
+/// Checks the two other versions of the waiting program: `w-noop` does not wait, `w-nomcast` does
+/// not wait for multicast.
 fn check_other_versions(engine: &Engine<'_>, host: &Host) -> Result<()> {
     let noop = WaitingContainers::new(engine, host, "w-noop");
     let unattached = &["--rm", "-e", "WEAVE_CIDR=none", "box", "sh", "-c", ":"];
@@ -165,7 +168,8 @@ fn check_restarts(engine: &Engine<'_>, waiting: &WaitingContainers<'_>) -> Resul
     let again = wait_address(engine, "keep")?;
     ensure!(again == cidr, "{again} after docker restart, {cidr} before");
 
-    // Docker's restart policy starts the container again after its process is killed from outside Docker.
+    // Docker's restart policy starts the container again after its process is killed from outside
+    // Docker.
     let killed = pid_of(engine, "keep")?;
     let status = engine.command("kill")?.args(["-KILL", &killed]).status()?;
     ensure!(status.success(), "no process {killed}");
@@ -199,8 +203,8 @@ fn listed_addresses(engine: &Engine<'_>, name: &str) -> Result<Option<Vec<String
     Ok((!cidrs.is_empty()).then_some(cidrs))
 }
 
-/// Checks that a container attached by `weave attach` is attached again after a restart, except for addresses that were
-/// detached.
+/// Checks that a container attached by `weave attach` is attached again after a restart, except for
+/// addresses that were detached.
 fn check_reattach(engine: &Engine<'_>) -> Result<()> {
     engine.run("plain", "none")?;
     let printed = engine
@@ -237,15 +241,16 @@ fn check_reattach(engine: &Engine<'_>) -> Result<()> {
     engine.docker(&["rm", "--force", "plain"])?.ok().map(drop)
 }
 
-/// Checks that fifty short-lived containers can share a subnet of 14 addresses. Half of them are removed while they
-/// start.
+/// Checks that fifty short-lived containers can share a subnet of 14 addresses. Half of them are
+/// removed while they start.
 fn check_short_lived_containers(
     engine: &Engine<'_>,
     waiting: &WaitingContainers<'_>,
     host: &Host,
 ) -> Result<()> {
-    // The script runs `one` 25 times, five at a time. Each call starts a container that must have an address, and one
-    // that is removed at once. `$1` is the volume with `/w/w`, `$2` the subnet. Only failures are printed.
+    // The script runs `one` 25 times, five at a time. Each call starts a container that must have
+    // an address, and one that is removed at once. `$1` is the volume with `/w/w`, `$2` the subnet.
+    // Only failures are printed.
     let script = r#"
         one() {
             docker run --rm --network none -v "$1" --entrypoint /w/w -e "WEAVE_CIDR=net:$2" box ip -4 -o address |
@@ -273,7 +278,8 @@ fn check_short_lived_containers(
     })
 }
 
-/// Checks that `weave run` works like `docker run --detach`, but with an address before the command starts.
+/// Checks that `weave run` works like `docker run --detach`, but with an address before the command
+/// starts.
 fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
     let none = ["--network", "none"];
     let run = |before: &[&str], after: &[&str]| {
@@ -292,7 +298,8 @@ fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
     run(&["--detach=false"], &["--rm", "box", "sh", "-c", "exit 7"])?.fails_with(7)?;
     run(&[], &["--rm", "no-such-image"])?.fails_with(125)?;
 
-    // It prints only the container ID (64 digits), because scripts use `C=$(weave run ADDR -t -i IMAGE ...)`.
+    // It prints only the container ID (64 digits), because scripts use `C=$(weave run ADDR -t -i
+    // IMAGE ...)`.
     let id = run(
         &["--with-dns", "10.32.77.7/12"],
         &["-t", "-i", "--name", "c1", "box", "sleep", "100000"],
@@ -340,10 +347,12 @@ fn containers_are_attached_before_their_command_starts() {
                 check_short_lived_containers(&engine, &waiting, host)?;
             }
 
-            // `check_restarts` has left the container `keep` running, with the restart policy `always`.
+            // `check_restarts` has left the container `keep` running, with the restart policy
+            // `always`.
             let cidr = address(&engine, "keep")?.context("keep has no address")?;
 
-            // The command of a container that starts without a daemon waits until a new daemon attaches the container.
+            // The command of a container that starts without a daemon waits until a new daemon
+            // attaches the container.
             host.kill_daemon()?;
             engine.docker(&["restart", "--time", "0", "keep"])?.ok()?;
             ensure!(

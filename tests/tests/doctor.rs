@@ -10,7 +10,7 @@ use weave_tests::endpoints::keep_busy;
 use weave_tests::engine::directory;
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{Output, wait_for};
-use weave_tests::proxied::World;
+use weave_tests::proxied::ProxiedEngine;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -98,7 +98,8 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
         let (code, findings) = run_doctor(first)?;
         ensure!(code == 0 && findings.is_empty(), "{code}: {findings:?}");
 
-        // Doctor reports the dead peer's share of the range, and the suggested `revoke` solves the problem.
+        // Doctor reports the dead peer's share of the range, and the suggested `revoke` solves the
+        // problem.
         third.kill_daemon()?;
         let (what, run) = wait_finding(first, "owner-unreachable")?;
         ensure!(
@@ -131,7 +132,8 @@ fn doctor_explains_why_the_fast_path_is_not_used() {
         let far = second.endpoint("c")?;
         let _traffic = keep_busy(&near, &far)?;
 
-        // While VXLAN is blocked, doctor names the peer, the missing heartbeats and the ports to open.
+        // While VXLAN is blocked, doctor names the peer, the missing heartbeats and the ports to
+        // open.
         let block = lab.block_vxlan(first, second)?;
         let (what, run) = wait_finding(first, "stuck-on-sleeve")?;
         ensure!(
@@ -247,8 +249,8 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
         let (_, other) = host.attached("c2")?;
         container.wait_ping(other)?;
 
-        // `--fix` puts a container's port back into the bridge. `ip -o link` prints "INDEX: NAME@PEER: …", and the
-        // names of container ports start with `vethwepl`.
+        // `--fix` puts a container's port back into the bridge. `ip -o link` prints "INDEX:
+        // NAME@PEER: …", and the names of container ports start with `vethwepl`.
         let links = host
             .exec(&["ip", "-o", "link", "show", "master", "weave"])?
             .ok()?;
@@ -322,14 +324,16 @@ fn fix_merges_address_rings_with_different_seeds() {
             }
 
             let (near, _) = first.attached("c1")?;
-            // The first host has already allocated the lowest address of the range, so another one is given.
+            // The first host has already allocated the lowest address of the range, so another one
+            // is given.
             let far = second.container("c2")?;
             let address = *second
                 .attach(&far, &["10.40.0.1/12"])?
                 .first()
                 .context("attach printed no address")?;
 
-            // Once the hosts are connected, both report the conflict and agree that h2 must give up its ring.
+            // Once the hosts are connected, both report the conflict and agree that h2 must give up
+            // its ring.
             first
                 .weave(&["connect", &second.address().to_string()])?
                 .ok()?;
@@ -420,7 +424,8 @@ fn doctor_finds_containers_that_are_cut_off() {
         host.launch(&[])?;
         let (_, other) = host.attached("other")?;
 
-        // New containers are no fault, although their programs are attached in another way for some seconds.
+        // New containers are no fault, although their programs are attached in another way for some
+        // seconds.
         for number in 0..8 {
             host.attached(&format!("new{number}"))?;
         }
@@ -466,7 +471,7 @@ fn doctor_finds_containers_that_are_cut_off() {
 fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
     Plan::mesh(1).test("doctor-docker", |lab: &Lab| {
         let host = lab.host(1)?;
-        let world = World::start(host)?;
+        let world = ProxiedEngine::start(host)?;
         world.engine.install_compose()?;
         world.launch(&[])?;
 
@@ -494,7 +499,8 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         wait_in_both(host, "subnet-not-isolated", "10.40.0.0/24")?;
         world.engine.docker(&["network", "rm", "own"])?.ok()?;
 
-        // The proxy leaves the network of a Compose project alone. `weave env`, Docker's client and `doctor` say so.
+        // The proxy leaves the network of a Compose project alone. `weave env`, Docker's client and
+        // `doctor` say so.
         let project = directory(host)?.join("shop");
         std::fs::create_dir_all(&project)?;
         let services = "services: {web: {image: box, command: sleep 1000, stop_signal: SIGKILL}}\n";
@@ -536,7 +542,8 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         })?;
         ensure!(!host.weave(&["doctor"])?.stdout.contains(advice));
 
-        // Docker restarts a container whose only address another one has taken. No client waits for the error.
+        // Docker restarts a container whose only address another one has taken. No client waits for
+        // the error.
         let (engine, address) = (&world.engine, "10.32.5.5/12");
         engine.run("late", "none")?;
         engine.weave(&["attach", address, "late"])?.ok()?;

@@ -1,4 +1,5 @@
-//! The commands of README.md, the tutorial and the guides, run as they are printed. [`page`] describes the notation.
+//! The commands of README.md, the tutorial and the guides, run as they are printed. [`page`]
+//! describes the notation.
 //!
 //! Pages and scripts are read at run time, so a change to them needs no build.
 

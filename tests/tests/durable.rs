@@ -6,18 +6,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weave_tests::lab::{Host, Lab, Plan, netns};
-use weave_tests::load::{self, CONTROL, Load, Request};
+use weave_tests::load::{self, CONTROL, LoadOutcome, Request};
 use weave_tests::process::{self, LIMIT};
 
 const CLIENTS: usize = 16;
-/// Number of allocations that each client requests. The daemon is killed before all of them are answered.
+/// Number of allocations that each client requests. The daemon is killed before all of them are
+/// answered.
 const ALLOCATIONS: usize = 5000;
 
 fn id(round: usize, client: usize, number: usize) -> String {
     format!("r{round}c{client}n{number}")
 }
 
-/// Returns the requests of one client. Every second address is released immediately after its allocation.
+/// Returns the requests of one client. Every second address is released immediately after its
+/// allocation.
 fn client_requests(round: usize, client: usize) -> Vec<Request> {
     let requests = (0..ALLOCATIONS).flat_map(|number| {
         let id = id(round, client, number);
@@ -28,7 +30,7 @@ fn client_requests(round: usize, client: usize) -> Vec<Request> {
 }
 
 /// Sends requests, kills the daemon while they are processed, and returns the answers.
-fn load_and_kill(host: &Host, round: usize) -> Result<Load> {
+fn load_and_kill(host: &Host, round: usize) -> Result<LoadOutcome> {
     let scripts: Vec<Vec<Request>> = (0..CLIENTS)
         .map(|client| client_requests(round, client))
         .collect();
@@ -87,7 +89,8 @@ fn confirmed_allocations_survive_sigkill() {
         // Address of each owner according to all confirmed requests.
         let mut expected: BTreeMap<String, String> = BTreeMap::new();
         for round in 0..3 {
-            // Applies each confirmed request to `expected`: POST allocates an address, any other request releases it.
+            // Applies each confirmed request to `expected`: POST allocates an address, any other
+            // request releases it.
             let load = load_and_kill(host, round)?;
             let mut unanswered = BTreeSet::new();
             for (client, answers) in load.answers.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! Marks of congestion (RFC 6040) and the DSCP on each transport between hosts. The underlay plays a router that marks outer
-//! packets, and the receiving container sees the result.
+//! Marks of congestion (RFC 6040) and the DSCP on each transport between hosts. The underlay plays
+//! a router that marks outer packets, and the receiving container sees the result.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -29,13 +29,13 @@ fn bind_in(end: &Endpoint, address: IpAddr) -> Result<UdpSocket> {
 }
 
 /// Sockets in two containers.
-struct Flow {
+struct DatagramFlow {
     sender: UdpSocket,
     receiver: UdpSocket,
     to: SocketAddr,
 }
 
-impl Flow {
+impl DatagramFlow {
     fn new(from: &Endpoint, to: &Endpoint, address: IpAddr) -> Result<Self> {
         let any = match address {
             IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
@@ -68,7 +68,8 @@ impl Flow {
         Ok(())
     }
 
-    /// Returns the traffic class with which a datagram was sent, and that with which it has arrived.
+    /// Returns the traffic class with which a datagram was sent, and that with which it has
+    /// arrived.
     fn receive(&self) -> Result<(u8, u8)> {
         // The control message has a header of 16 bytes.
         let (mut sent, mut control) = (0u8, [0u64; 3]);
@@ -90,7 +91,8 @@ impl Flow {
         Ok((sent, control[2] as u8))
     }
 
-    /// Sends datagrams of these classes until one arrives, which must be one of the last class, changed to `expected`.
+    /// Sends datagrams of these classes until one arrives, which must be one of the last class,
+    /// changed to `expected`.
     fn check(&self, classes: &[u8], expected: u8) -> Result<()> {
         let (sent, arrived) = wait_for("a datagram", LIMIT, || {
             classes.iter().try_for_each(|class| self.send(*class))?;
@@ -121,7 +123,8 @@ fn launch(lab: &Lab, states: &[&str]) -> Result<Vec<Endpoint>> {
     Ok(ends)
 }
 
-/// Sends by IPv4, IPv6 and broadcast from the first container to the last, while a router applies `rule` on one link.
+/// Sends by IPv4, IPv6 and broadcast from the first container to the last, while a router applies
+/// `rule` on one link.
 fn check_rule(
     lab: &Lab,
     ends: &[Endpoint],
@@ -133,7 +136,7 @@ fn check_rule(
     let _router = lab.change_packets(&link[0], &link[1], &format!("{DATAGRAMS} {rule}"))?;
     let (first, last) = first_and_last(ends)?;
     for address in both_families(last.ip).into_iter().chain([BROADCAST.into()]) {
-        Flow::new(first, last, address)?
+        DatagramFlow::new(first, last, address)?
             .check(classes, expected)
             .map_err(|error| error.context(format!("with `{rule}` behind {}", link[0].name())))?;
     }
@@ -156,7 +159,8 @@ fn check_marks(lab: &Lab, states: &[&str]) -> Result<Vec<Endpoint>> {
     Ok(ends)
 }
 
-/// Checks the marks between two hosts, their counter of drops, and a TCP connection, whose packets travel in batches.
+/// Checks the marks between two hosts, their counter of drops, and a TCP connection, whose packets
+/// travel in batches.
 fn check_pair(lab: &Lab, state: &str) -> Result<()> {
     let ends = check_marks(lab, &[state])?;
     let report = lab.host(2)?.report()?;

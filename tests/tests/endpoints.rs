@@ -1,7 +1,7 @@
 //! One table of cases, run against every method of attaching a container.
 //!
-//! Each `AttachMethod` starts one container with the same labels and bandwidth limit. Each of `CASES` then runs on all these
-//! containers before the next one begins.
+//! Each `AttachMethod` starts one container with the same labels and bandwidth limit. Each of
+//! `CASES` then runs on all these containers before the next one begins.
 
 use std::net::Ipv4Addr;
 
@@ -11,7 +11,7 @@ use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::policy::{apply, network_policy};
 use weave_tests::process::{self, LIMIT, wait_for};
-use weave_tests::proxied::World;
+use weave_tests::proxied::ProxiedEngine;
 use weave_tests::runtime::{self, Runtime};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -41,9 +41,10 @@ const METHODS: [AttachMethod; 7] = [
     AttachMethod::Netavark,
 ];
 
-type Case = fn(&Site<'_>, &Subject) -> Result<()>;
+type Case = fn(&RuntimeHost<'_>, &ContainerUnderTest) -> Result<()>;
 
-/// Cases in the order in which they run. Each leaves its container as it has found it, but for the limit.
+/// Cases in the order in which they run. Each leaves its container as it has found it, but for the
+/// limit.
 const CASES: [(&str, Case); 12] = [
     ("its labels and its limit apply", labels_and_limit_apply),
     ("it has its names in WeaveDNS", has_dns_names),
@@ -83,15 +84,16 @@ const CASES: [(&str, Case); 12] = [
     ("its removal leaves nothing", removal_leaves_nothing),
 ];
 
-/// Host with all runtimes, and a container `db` that accepts only those with the label app=web in the namespace `shop`.
-struct Site<'a> {
-    world: World<'a>,
+/// Host with all runtimes, and a container `db` that accepts only those with the label app=web in
+/// the namespace `shop`.
+struct RuntimeHost<'a> {
+    world: ProxiedEngine<'a>,
     runtime: Runtime<'a>,
     db: Ipv4Addr,
 }
 
 /// Container with the label app=web in the namespace `shop`, and a limit of 5 Mbit/s.
-struct Subject {
+struct ContainerUnderTest {
     method: AttachMethod,
     /// Names that its user knows, the usual one first.
     names: Vec<String>,
@@ -104,7 +106,7 @@ struct Subject {
     address: Ipv4Addr,
 }
 
-impl<'a> Site<'a> {
+impl<'a> RuntimeHost<'a> {
     fn host(&self) -> &'a Host {
         self.engine().host()
     }
@@ -125,7 +127,7 @@ impl<'a> Site<'a> {
     }
 
     /// Runs a script with the host's programs in the network namespace of a container.
-    fn inside(&self, subject: &Subject, script: &str) -> Result<process::Output> {
+    fn inside(&self, subject: &ContainerUnderTest, script: &str) -> Result<process::Output> {
         let netns = format!("--net={}", subject.netns);
         process::run(
             self.engine()
@@ -135,8 +137,9 @@ impl<'a> Site<'a> {
         )
     }
 
-    /// Returns all that shows of a container's interfaces, without the numbers that a new interface changes.
-    fn state(&self, subject: &Subject) -> Result<String> {
+    /// Returns all that shows of a container's interfaces, without the numbers that a new interface
+    /// changes.
+    fn state(&self, subject: &ContainerUnderTest) -> Result<String> {
         let ps = self.weave(&format!("ps {}", subject.names[0]))?.ok()?;
         let inside = self
             .inside(
@@ -147,7 +150,7 @@ impl<'a> Site<'a> {
         Ok(ps + &inside + &self.engine().owned()?)
     }
 
-    fn wait_limit(&self, subject: &Subject, rate: &str) -> Result<()> {
+    fn wait_limit(&self, subject: &ContainerUnderTest, rate: &str) -> Result<()> {
         wait_for("the limit", LIMIT, || {
             let ps = self.weave(&format!("ps {}", subject.names[0]))?.ok()?;
             let is_right = ps.contains(&format!(" {}/", subject.address))
@@ -157,7 +160,7 @@ impl<'a> Site<'a> {
         })
     }
 
-    fn wait_reaches_db(&self, subject: &Subject) -> Result<()> {
+    fn wait_reaches_db(&self, subject: &ContainerUnderTest) -> Result<()> {
         wait_for("an answer of db", LIMIT, || {
             self.inside(subject, &format!("ping -c1 -W1 {}", self.db))?
                 .ok()
@@ -221,7 +224,7 @@ impl<'a> Site<'a> {
         self.runtime.run("weave-net", &variables, &config)?.ok()
     }
 
-    fn start(&self, method: AttachMethod) -> Result<Subject> {
+    fn start(&self, method: AttachMethod) -> Result<ContainerUnderTest> {
         let name = format!("{method:?}").to_lowercase();
         let docker_options = format!(
             "--label=app=web --label=weave.rate=5mbit --label=com.docker.compose.project=shop \
@@ -306,7 +309,7 @@ impl<'a> Site<'a> {
 
         let address = self.world.cidrs(&names[0])?.concat();
         let address = address.split('/').next().context("no address")?.parse()?;
-        Ok(Subject {
+        Ok(ContainerUnderTest {
             method,
             names,
             dns_names,
@@ -317,12 +320,12 @@ impl<'a> Site<'a> {
     }
 }
 
-fn labels_and_limit_apply(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn labels_and_limit_apply(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     site.wait_limit(subject, "5mbit")?;
     site.wait_reaches_db(subject)
 }
 
-fn has_dns_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn has_dns_names(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     wait_for("the names", LIMIT, || {
         let names = site.dns_names_at(subject.address)?;
         ensure!(names == subject.dns_names, "{names:?}");
@@ -342,7 +345,7 @@ fn has_dns_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
     Ok(())
 }
 
-fn commands_accept_its_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn commands_accept_its_names(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     for name in &subject.names {
         let ps = site.weave(&format!("ps {name}"))?.ok()?;
         ensure!(
@@ -370,7 +373,7 @@ fn commands_accept_its_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
     has_dns_names(site, subject)
 }
 
-fn rate_changes_its_interface(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn rate_changes_its_interface(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     let before = site.state(subject)?;
     let printed = site
         .weave(&format!("attach --rate=9mbit {}", subject.names[0]))?
@@ -384,7 +387,7 @@ fn rate_changes_its_interface(site: &Site<'_>, subject: &Subject) -> Result<()> 
     Ok(())
 }
 
-fn failed_attach_is_undone(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn failed_attach_is_undone(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     let before = site.state(subject)?;
     // The allocator refuses the first, and only the kernel the second.
     for bad in [format!("{}/12", site.db), "224.0.0.9/24".to_owned()] {
@@ -399,7 +402,7 @@ fn failed_attach_is_undone(site: &Site<'_>, subject: &Subject) -> Result<()> {
     site.wait_reaches_db(subject)
 }
 
-fn detached_address_is_useless(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn detached_address_is_useless(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     let (before, name) = (site.state(subject)?, &subject.names[0]);
     let ping = format!("ping -c1 -W0.3 -I 10.32.77.7 {}", site.db);
     site.weave(&format!("attach 10.32.77.7/12 {name}"))?.ok()?;
@@ -421,7 +424,10 @@ fn detached_address_is_useless(site: &Site<'_>, subject: &Subject) -> Result<()>
     Ok(())
 }
 
-fn deleted_interface_is_restored(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn deleted_interface_is_restored(
+    site: &RuntimeHost<'_>,
+    subject: &ContainerUnderTest,
+) -> Result<()> {
     let before = site.state(subject)?;
     site.inside(
         subject,
@@ -444,7 +450,7 @@ fn deleted_interface_is_restored(site: &Site<'_>, subject: &Subject) -> Result<(
     site.wait_reaches_db(subject)
 }
 
-fn renamed_port_is_restored(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn renamed_port_is_restored(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     let find = format!(
         "ip -o link | grep -Fw {} | cut -d' ' -f2 | cut -d@ -f1",
         subject.address
@@ -464,7 +470,7 @@ fn renamed_port_is_restored(site: &Site<'_>, subject: &Subject) -> Result<()> {
 }
 
 /// Other runtimes make a new interface for each run, with the limit that they ask for.
-fn limit_outlasts_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn limit_outlasts_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     if matches!(subject.method, AttachMethod::Command | AttachMethod::Proxy) {
         site.docker(&format!("restart --time=0 {}", subject.names[0]))?;
         site.wait_limit(subject, "9mbit")?;
@@ -473,7 +479,7 @@ fn limit_outlasts_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
     Ok(())
 }
 
-fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn choices_outlast_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     let name = &subject.names[0];
     site.weave(&format!("dns-add {name} -h kept"))?.ok()?;
     site.weave(&format!("attach --allow-source=192.0.2.0/24 {name}"))?
@@ -507,7 +513,7 @@ fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
     })
 }
 
-fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
+fn removal_leaves_nothing(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     let name = &subject.names[0];
     if matches!(
         subject.method,
@@ -553,7 +559,7 @@ fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
 fn every_way_of_attaching_passes_the_same_cases() {
     Plan::members(1).test("methods", |lab: &Lab| {
         let host = lab.host(1)?;
-        let world = World::start(host)?;
+        let world = ProxiedEngine::start(host)?;
         world.engine.launch(&["--resolv-conf=/dev/null"])?;
 
         let db = host
@@ -574,7 +580,7 @@ fn every_way_of_attaching_passes_the_same_cases() {
         )?;
 
         host.attached("stranger")?.0.no_ping(db)?;
-        let site = Site {
+        let site = RuntimeHost {
             world,
             runtime: Runtime::new(host)?,
             db,
@@ -584,7 +590,7 @@ fn every_way_of_attaching_passes_the_same_cases() {
             site.start(method)
                 .with_context(|| format!("{method:?}: the start"))
         });
-        let subjects: Vec<Subject> = subjects.into_iter().collect::<Result<_>>()?;
+        let subjects: Vec<ContainerUnderTest> = subjects.into_iter().collect::<Result<_>>()?;
         for (what, case) in CASES {
             for subject in &subjects {
                 case(&site, subject).with_context(|| format!("{:?}: {what}", subject.method))?;

@@ -1,4 +1,5 @@
-//! Errors have a clear message and the right exit status, and leave neither a daemon nor a bridge behind.
+//! Errors have a clear message and the right exit status, and leave neither a daemon nor a bridge
+//! behind.
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
@@ -7,8 +8,8 @@ use anyhow::{Result, ensure};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, Output, run};
 
-/// Checks that a command failed with a message that contains all `parts`, and that neither a daemon nor a bridge
-/// exists.
+/// Checks that a command failed with a message that contains all `parts`, and that neither a daemon
+/// nor a bridge exists.
 fn check_refused(host: &Host, output: Output, parts: &[&str]) -> Result<()> {
     ensure!(!output.success(), "the command succeeded: {output}");
     for part in parts {
@@ -47,7 +48,8 @@ fn a_second_launch_is_refused() {
 fn launch_fails_if_a_port_is_in_use() {
     Plan::mesh(1).dual_stack().test("port", |lab: &Lab| {
         let host = lab.host(1)?;
-        // These are the ports for peers and for the HTTP API. `::1` is a peer name in short form, not an IPv6 address.
+        // These are the ports for peers and for the HTTP API. `::1` is a peer name in short form,
+        // not an IPv6 address.
         for (bind, port) in [("0.0.0.0:6783", "6783"), ("127.0.0.1:6784", "6784")] {
             let taken = netns::inside(host.netns(), || Ok(TcpListener::bind(bind)?))?;
             check_refused(host, host.weave(&["launch", "--name", "::1"])?, &[port])?;
@@ -57,8 +59,9 @@ fn launch_fails_if_a_port_is_in_use() {
     });
 }
 
-/// Another name server uses port 53, as on many hosts. The launch fails only if `--dns-listen-address` was given.
-/// Only a cluster that was launched like one of Weave Net wants port 53.
+/// Another name server uses port 53, as on many hosts. The launch fails only if
+/// `--dns-listen-address` was given. Only a cluster that was launched like one of Weave Net wants
+/// port 53.
 #[test]
 #[ignore = "needs root"]
 fn launch_succeeds_beside_another_name_server() {

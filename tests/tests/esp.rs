@@ -1,27 +1,29 @@
-//! The encrypted fast path (docs/reference/encryption.md), watched by an eavesdropper on the underlay. Where the kernel has no
-//! ESP, these tests run in a virtual machine: `cargo xtask test --kernel 6.1 esp`.
+//! The encrypted fast path (docs/reference/encryption.md), watched by an eavesdropper on the
+//! underlay. Where the kernel has no ESP, these tests run in a virtual machine: `cargo xtask test
+//! --kernel 6.1 esp`.
 //!
-//! Most tests start a `Wiretap`, keep pings with a known text running while they disturb the hosts, and finally check that
-//! the capture contains nothing in clear.
+//! Most tests start a `Wiretap`, keep pings with a known text running while they disturb the hosts,
+//! and finally check that the capture contains nothing in clear.
 
 use std::fs;
 use std::net::UdpSocket;
 
 use anyhow::{Context, Result, ensure};
-use weave_overlay::fastdp::maps::Maps;
+use weave_overlay::fastdp::maps::FastPathMaps;
 use weave_tests::endpoints::{
     Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6,
     wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
-use weave_tests::lab::{Host, Lab, Options, Place, Plan, Underlay, netns};
-use weave_tests::packets::{self, Sender};
-use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::lab::{Host, HostPlacement, Lab, Options, Plan, Underlay, netns};
+use weave_tests::packets::{self, FrameSender};
+use weave_tests::process::{BackgroundProcess, LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
 use weave_tests::wiretap::{SECRET, Wiretap, secret_pings};
 
 const PASSWORD: &str = "correct horse battery staple";
-/// Texts in `status connections` for the encrypted fast path (`ESP`) and for its fallback (`SLEEVE`).
+/// Texts in `status connections` for the encrypted fast path (`ESP`) and for its fallback
+/// (`SLEEVE`).
 const ESP: &str = "established encrypted fastdp";
 const SLEEVE: &str = "established encrypted sleeve";
 /// Number of IPsec states of one tunnel: four parallel ones (lanes) in each direction.
@@ -42,8 +44,9 @@ fn wait_both(first: &Host, second: &Host, state: &str) -> Result<()> {
     second.wait_connection_to(first, &[state]).map(drop)
 }
 
-/// Launches all hosts, waits until the last two use ESP, and starts pings from the first container to the last.
-fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, Background)> {
+/// Launches all hosts, waits until the last two use ESP, and starts pings from the first container
+/// to the last.
+fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, BackgroundProcess)> {
     lab.launch_all(&[])?;
     let (ends, count) = (attach_all(lab)?, lab.hosts().len());
     let (near, far) = first_and_last(&ends)?;
@@ -59,7 +62,8 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()>
     wait_for(what, LIMIT, || Ok(holds()?.then_some(())))
 }
 
-/// Returns the SPIs (security parameter indexes) of a host's IPsec states, each as `0x` and eight hexadecimal digits.
+/// Returns the SPIs (security parameter indexes) of a host's IPsec states, each as `0x` and eight
+/// hexadecimal digits.
 fn spis(host: &Host) -> Result<Vec<String>> {
     let listed = host.exec(&["ip", "xfrm", "state"])?.ok()?;
     Ok(listed
@@ -70,12 +74,12 @@ fn spis(host: &Host) -> Result<Vec<String>> {
 }
 
 fn short_id(host: &Host) -> Result<u32> {
-    Ok(Maps::open(host.bpf_dir())?.config()?.short_id)
+    Ok(FastPathMaps::open(host.bpf_dir())?.config()?.short_id)
 }
 
 /// Returns whether the kernel's next hop towards a host selects a tunnel with NAT-T.
 fn sends_nat_t(from: &Host, to: &Host) -> Result<bool> {
-    let hops = Maps::open(from.bpf_dir())?.peers()?;
+    let hops = FastPathMaps::open(from.bpf_dir())?.peers()?;
     let hop = hops.get(&short_id(to)?).context("no next hop")?;
     let selector = format!(
         "udp sport {} ",
@@ -87,7 +91,8 @@ fn sends_nat_t(from: &Host, to: &Host) -> Result<bool> {
         .any(|state| state.contains(&selector) && state.contains("espinudp")))
 }
 
-/// Sends `SECRET`, which the wiretap looks for, in 200 UDP flows, enough to use every lane. No answer is needed.
+/// Sends `SECRET`, which the wiretap looks for, in 200 UDP flows, enough to use every lane. No
+/// answer is needed.
 fn send_flows(from: &Endpoint, to: &Endpoint) -> Result<()> {
     netns::inside(from.container.netns(), || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
@@ -100,12 +105,12 @@ fn send_flows(from: &Endpoint, to: &Endpoint) -> Result<()> {
 fn dropped_on_sending(lab: &Lab) -> Result<u64> {
     lab.hosts()
         .iter()
-        .map(|host| netns::counter(host.netns(), "eth0", netns::Counter::DroppedOnSending))
+        .map(|host| netns::counter(host.netns(), "eth0", netns::DeviceCounter::DroppedOnSending))
         .sum()
 }
 
-/// Checks that the kernel has loaded the offloads of ESP, if it has any, and drops no GSO packet. TCP alone would not show
-/// that, as it sends the segments again one by one.
+/// Checks that the kernel has loaded the offloads of ESP, if it has any, and drops no GSO packet.
+/// TCP alone would not show that, as it sends the segments again one by one.
 fn check_offloads(lab: &Lab, near: &Endpoint, far: &Endpoint) -> Result<()> {
     let first = lab.host(1)?;
     let module = format!(
@@ -125,8 +130,8 @@ fn check_offloads(lab: &Lab, near: &Endpoint, far: &Endpoint) -> Result<()> {
     Ok(())
 }
 
-/// Checks that TCP, large pings, broadcasts, IPv6 and the host's own packets are all encrypted, and that all lanes are
-/// used.
+/// Checks that TCP, large pings, broadcasts, IPv6 and the host's own packets are all encrypted, and
+/// that all lanes are used.
 fn check_traffic(lab: &Lab) -> Result<()> {
     let tap = start_wiretap(lab)?;
     let (near, far, pings) = launch(lab)?;
@@ -157,7 +162,8 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     lab.segment_on_the_link()?;
     bulk_tcp_both_ways(&near, &far, 300_000)?;
 
-    // The outer packet keeps the user ID of a local sender, and must pass although that user is not root.
+    // The outer packet keeps the user ID of a local sender, and must pass although that user is not
+    // root.
     first.weave(&["expose"])?.ok()?;
     first.ping_as_nobody(far.ip)?;
     tap.check_encrypted()
@@ -178,8 +184,8 @@ fn traffic_is_esp_over_ipv6() {
         .test("esp6", check_traffic);
 }
 
-/// Host 2 has the highest short ID for which some kernels drop GSO packets, as Weave Net may. Host 1 has the lowest of
-/// the others.
+/// Host 2 has the highest short ID for which some kernels drop GSO packets, as Weave Net may. Host
+/// 1 has the lowest of the others.
 fn check_low_short_id(lab: &Lab) -> Result<()> {
     let tap = start_wiretap(lab)?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -305,7 +311,8 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
 
-        // Another program's IPsec policy must survive, although it has the mark that weave uses (`DECRYPTED_MARK`).
+        // Another program's IPsec policy must survive, although it has the mark that weave uses
+        // (`DECRYPTED_MARK`).
         let foreign =
             "ip xfrm policy add dst 192.0.2.1 dir out mark 0x20000 tmpl proto esp reqid 7";
         let list = "ip xfrm state; ip xfrm policy; ip -o link | grep weave-esp || true";
@@ -313,8 +320,8 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         let (near, far, pings) = launch(lab)?;
         let _back = secret_pings(&far.container, near.ip)?;
 
-        // Keys change without a lost packet. This is checked here, too, because this is the only ESP test that `cargo
-        // xtask test --kernel smoke` runs.
+        // Keys change without a lost packet. This is checked here, too, because this is the only
+        // ESP test that `cargo xtask test --kernel smoke` runs.
         let installed = spis(first)?;
         wait_until("packets with new keys", || {
             wait_answers(&pings, 25)?;
@@ -336,7 +343,8 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         block.unblock()?;
         wait_both(first, second, ESP)?;
 
-        // Nothing is sent in clear after a crash or a stop. `reset` and `stop` leave only the other program's policy.
+        // Nothing is sent in clear after a crash or a stop. `reset` and `stop` leave only the other
+        // program's policy.
         first.kill_daemon()?;
         send_flows(&near, &far)?;
         first.weave(&["reset", "--force"])?.ok()?;
@@ -361,7 +369,8 @@ fn other_programs_cannot_turn_the_encryption_off() {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let (near, far, pings) = launch(lab)?;
 
-            // After each kind of damage, nothing is sent in clear and the daemon restores the encryption.
+            // After each kind of damage, nothing is sent in clear and the daemon restores the
+            // encryption.
             for (host, damage) in [
                 (first, "ip xfrm policy flush"),
                 (second, "ip xfrm policy flush; ip xfrm state flush"),
@@ -375,8 +384,8 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 send_flows(&near, &far)?;
                 send_flows(&far, &near)?;
                 wait_until(&format!("the repair after {damage}"), || {
-                    // The command fails until the nftables table is restored. Each outgoing lane has a policy with an
-                    // SPI.
+                    // The command fails until the nftables table is restored. Each outgoing lane
+                    // has a policy with an SPI.
                     let policies = host
                         .sh("nft list table inet weave; ip link show weave-esp; ip xfrm policy")?;
                     Ok(policies.matches("proto esp spi").count() >= STATES / 2
@@ -387,8 +396,8 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 ensure!(tap.summary()?.clear == 0, "packets in clear after {damage}");
             }
 
-            // Without the devices, no ICMP error may quote a decrypted packet. The daemon is killed so that it cannot
-            // restore them.
+            // Without the devices, no ICMP error may quote a decrypted packet. The daemon is killed
+            // so that it cannot restore them.
             second.kill_daemon()?;
             second.sh("ip link delete vxlan-6784; ip link delete weave-esp")?;
             send_flows(&near, &far)?;
@@ -403,14 +412,16 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
     Plan::mesh(2).dual_stack().test("esp-ike", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        // `ip xfrm monitor` stands in for an IKE daemon. While it listens, the kernel creates a placeholder for
-        // each missing state. The long expiry time makes the placeholders outlast the test.
+        // `ip xfrm monitor` stands in for an IKE daemon. While it listens, the kernel creates a
+        // placeholder for each missing state. The long expiry time makes the placeholders outlast
+        // the test.
         let _listener = first.spawn(&["ip", "xfrm", "monitor", "acquire"])?;
         first.sh("echo 3600 > /proc/sys/net/core/xfrm_acq_expires")?;
         let (near, far, pings) = launch(lab)?;
         let _block = lab.block_sleeve(first, second)?;
 
-        // The outgoing states are deleted. Sleeve is blocked, so pings resume only if the daemon replaces them.
+        // The outgoing states are deleted. Sleeve is blocked, so pings resume only if the daemon
+        // replaces them.
         first.sh(&format!("ip xfrm state deleteall dst {}", second.address()))?;
         send_flows(&near, &far)?;
         wait_answers(&pings, 10)?;
@@ -422,8 +433,9 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
     });
 }
 
-/// Returns a VXLAN packet with `text` for UDP port 9000 of a container. Its header has the I flag (8), and as VNI the short
-/// IDs of destination and source, 12 bits each. An Ethernet frame with IPv4 (0x0800) follows.
+/// Returns a VXLAN packet with `text` for UDP port 9000 of a container. Its header has the I flag
+/// (8), and as VNI the short IDs of destination and source, 12 bits each. An Ethernet frame with
+/// IPv4 (0x0800) follows.
 fn vxlan(from: (&Host, &Endpoint), to: (&Host, &Endpoint), text: &str) -> Result<Vec<u8>> {
     let vni = short_id(to.0)? << 12 | short_id(from.0)?;
     let parts = [
@@ -443,22 +455,24 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
     plan.test("esp-forged", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        // Dropping the third value stops the background pings, whose answers would distort the packet counts below.
+        // Dropping the third value stops the background pings, whose answers would distort the
+        // packet counts below.
         let (near, far, _) = launch(lab)?;
-        let maps = Maps::open(second.bpf_dir())?;
+        let maps = FastPathMaps::open(second.bpf_dir())?;
 
         // The attacker forges a VXLAN packet in clear from host 1 to host 2.
         let vxlan = vxlan((first, &near), (second, &far), "forged")?;
         let forged = packets::udp(first.ipv4()?, second.ipv4()?, VXLAN_PORT, vxlan);
         // `s0` is the bridge of the underlay segment.
-        let (attacker, to) = (Sender::open(&lab.underlay(), "s0")?, packets::mac(second.netns(), "eth0")?);
+        let (attacker, to) = (FrameSender::open(&lab.underlay(), "s0")?, packets::mac(second.netns(), "eth0")?);
         let attack = || attacker.send(to, &packets::tagged(&[], 0x0800, &forged));
         let socket = netns::inside(far.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
         socket.set_nonblocking(true)?;
 
         // The daemon is killed so that it cannot restore the filters that are removed below.
         second.kill_daemon()?;
-        // The packet is refused at the network card or, once the filters there are removed, at the VXLAN device.
+        // The packet is refused at the network card or, once the filters there are removed, at the
+        // VXLAN device.
         let links = second.bpf_dir().join("links");
         let remove = format!(
             "nft flush ruleset; ip xfrm policy flush; rm -f {}/*underlay*; tc qdisc del dev eth0 clsact || true",
@@ -473,12 +487,14 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
             ensure!(socket.recv(&mut [0; 16]).is_err(), "a forged packet has arrived");
         }
 
-        // The wiretap must have seen both forged packets, which proves that it detects packets in clear.
+        // The wiretap must have seen both forged packets, which proves that it detects packets in
+        // clear.
         wait_until("the forged packets in the capture", || Ok(tap.summary()?.clear >= 2))
     });
 }
 
-/// Makes a host's firewall drop all that arrives, except for `open`, answers to its TCP connections, and ICMPv6.
+/// Makes a host's firewall drop all that arrives, except for `open`, answers to its TCP
+/// connections, and ICMPv6.
 fn admit_only(host: &Host, open: &str) -> Result<()> {
     let rules =
         format!("iif lo accept; meta l4proto icmpv6 accept; tcp sport 6783 accept; {open} accept");
@@ -497,7 +513,8 @@ fn wait_for_nat_t(first: &Host, second: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Checks that two hosts without TCP between them get the kernel's path, and keep it while their supervised daemons restart.
+/// Checks that two hosts without TCP between them get the kernel's path, and keep it while their
+/// supervised daemons restart.
 fn check_punched_pair([first, second]: [&Host; 2], [near, far]: [&Endpoint; 2]) -> Result<()> {
     near.container.wait_ping(far.ip)?;
     // Traffic starts the hole punching.
@@ -531,10 +548,10 @@ fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
         };
 
         let internet = lab.internet(&[
-            Place::Public,
-            Place::Filtering,
-            Place::SameLan,
-            Place::Filtering,
+            HostPlacement::Public,
+            HostPlacement::Filtering,
+            HostPlacement::SameLan,
+            HostPlacement::Filtering,
         ])?;
         let address = internet.address(public);
 
@@ -607,8 +624,8 @@ fn esp_passes_stateful_firewalls_over_ipv6() {
     });
 }
 
-/// Host 2 relays between hosts 1 and 3. The first hop is either trusted and unencrypted, or uses sleeve. The second hop
-/// is outside the trusted subnet and must be encrypted.
+/// Host 2 relays between hosts 1 and 3. The first hop is either trusted and unencrypted, or uses
+/// sleeve. The second hop is outside the trusted subnet and must be encrypted.
 #[test]
 #[ignore = "needs root, ESP"]
 fn relayed_packets_are_encrypted() {
@@ -633,7 +650,8 @@ fn relayed_packets_are_encrypted() {
     }
 }
 
-/// Restarts a host's daemon with these options and with `other` as its peer, while traffic continues.
+/// Restarts a host's daemon with these options and with `other` as its peer, while traffic
+/// continues.
 fn relaunch(host: &Host, other: &Host, options: &[&str]) -> Result<()> {
     host.weave(&["stop", "--keep-traffic"])?.ok()?;
     host.launch(&[options, &[&other.address().to_string()]].concat())
@@ -654,13 +672,15 @@ fn a_launch_with_a_password_ends_unencrypted_traffic() {
             near.container.wait_ping(far.ip)?;
             wait_both(first, second, "established fastdp")?;
 
-            // Once one host has a password, the unencrypted path that its previous daemon left must stop working.
+            // Once one host has a password, the unencrypted path that its previous daemon left must
+            // stop working.
             relaunch(first, second, &["--password", PASSWORD])?;
             near.container
                 .no_ping(far.ip)
                 .context("the next hop of the earlier daemon is still in use")?;
 
-            // With the password on both hosts, traffic resumes over ESP, or over sleeve if the kernel lacks ESP.
+            // With the password on both hosts, traffic resumes over ESP, or over sleeve if the
+            // kernel lacks ESP.
             relaunch(second, first, &["--password", PASSWORD])?;
             let fallback_reason =
                 "reason=\"fastdp cannot encrypt: the kernel of this host lacks ESP";

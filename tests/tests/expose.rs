@@ -1,4 +1,5 @@
-//! Tests of `expose` and `hide`: reachability of containers, firewall rules, and behaviour after restarts and `reset`.
+//! Tests of `expose` and `hide`: reachability of containers, firewall rules, and behaviour after
+//! restarts and `reset`.
 
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -17,7 +18,8 @@ fn dual_stack() -> Plan {
         .underlay(Underlay::Both)
 }
 
-/// Forwards connections to `from` to another address, in an nftables table as an administrator would add it.
+/// Forwards connections to `from` to another address, in an nftables table as an administrator
+/// would add it.
 fn forward_port(host: &Host, from: SocketAddr, to: SocketAddr) -> Result<()> {
     let (ip, address, port) = (
         if from.is_ipv4() { "ip" } else { "ip6" },
@@ -31,8 +33,8 @@ fn forward_port(host: &Host, from: SocketAddr, to: SocketAddr) -> Result<()> {
     load(host, &table)
 }
 
-/// Forwards a port of `host` to a container, and connects to it from `client`, over IPv4 and over IPv6. Returns the
-/// client's addresses as the container sees them.
+/// Forwards a port of `host` to a container, and connects to it from `client`, over IPv4 and over
+/// IPv6. Returns the client's addresses as the container sees them.
 fn connect_through(
     host: &Host,
     client: &Host,
@@ -123,8 +125,8 @@ fn load(host: &Host, rules: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Connects from the network namespace `client` to `target`, which firewall rules forward to `port` in the namespace
-/// `service`. Returns the client's address as the service sees it.
+/// Connects from the network namespace `client` to `target`, which firewall rules forward to `port`
+/// in the namespace `service`. Returns the client's address as the service sees it.
 fn client_address(client: &str, target: SocketAddr, service: &str, port: u16) -> Result<IpAddr> {
     let listener = netns::inside(service, || Ok(TcpListener::bind(("::", port))?))?;
     listener.set_nonblocking(true)?;
@@ -157,7 +159,8 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
         let (_, red2_at) = attach_in_subnet(second, "red", red)?;
         no_ping(first, red1_at)?;
 
-        // `expose` connects the host to the containers of one subnet, on all hosts, and may be repeated.
+        // `expose` connects the host to the containers of one subnet, on all hosts, and may be
+        // repeated.
         let exposed = single_address(&expose(first, &[red])?)?;
         ensure!(
             expose(first, &[red])? == [exposed],
@@ -178,19 +181,22 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
         wait_ping(second, exposed)?;
         ensure!(hide(second, &[red])? == [other]);
 
-        // The host is connected to both subnets, but containers in different subnets still cannot reach each other.
+        // The host is connected to both subnets, but containers in different subnets still cannot
+        // reach each other.
         expose(first, &[blue])?;
         wait_ping(first, blue1_at)?;
         red1.no_ping(blue1_at)?;
         blue1.no_ping(red1_at)?;
         docker_bridge_cannot_reach(first, red1_at)?;
 
-        // Connections that the host forwards to a container are masqueraded with the exposed address.
+        // Connections that the host forwards to a container are masqueraded with the exposed
+        // address.
         first.enable_forwarding()?;
         let seen = connect_through(first, second, &red1, red1_at)?;
         ensure!(seen == both_families(exposed), "the service sees {seen:?}");
 
-        // Connections that it forwards from a container to another host are masqueraded with its own address.
+        // Connections that it forwards from a container to another host are masqueraded with its
+        // own address.
         second.open_port("tcp", 2211)?;
         for (own, service) in first
             .both_families()?
@@ -233,8 +239,8 @@ fn ip_in(namespace: &str, args: &str) -> Result<()> {
     netns::ip(&all).map(drop)
 }
 
-/// Checks that a container on Docker's bridge, whose default gateway is the host, cannot reach a container attached to
-/// weave.
+/// Checks that a container on Docker's bridge, whose default gateway is the host, cannot reach a
+/// container attached to weave.
 fn docker_bridge_cannot_reach(host: &Host, target: Ipv4Addr) -> Result<()> {
     let docker = host.container("docker")?;
     let name = docker.netns();
@@ -292,8 +298,8 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
         ensure!(ruleset(host)? == rules, "{}", ruleset(host)?);
         wait_ping(host, address)?;
 
-        // A reboot is simulated by deleting the bridge and the nftables table. The exposed address is restored and not
-        // allocated to anything else.
+        // A reboot is simulated by deleting the bridge and the nftables table. The exposed address
+        // is restored and not allocated to anything else.
         host.weave(&["stop"])?.ok()?;
         netns::ip(&["-n", host.netns(), "link", "del", "weave"])?;
         host.exec(&["nft", "delete", "table", "ip", "weave"])?
@@ -432,7 +438,8 @@ fn containers_see_client_addresses_with_no_masq_local() {
         let (container, address) = host.attached("c")?;
         let exposed = single_address(&expose(host, &[])?)?;
 
-        // Without masquerading, the container needs a default route to answer clients outside the overlay.
+        // Without masquerading, the container needs a default route to answer clients outside the
+        // overlay.
         for gateway in both_families(exposed) {
             container
                 .exec(&["ip", "route", "add", "default", "via", &gateway.to_string()])?

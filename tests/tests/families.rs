@@ -1,5 +1,6 @@
-//! The basic functions in every combination: IPv4 and IPv6 in containers, over IPv4 and IPv6 between the hosts, on the
-//! fast path, on sleeve, and with a password. Migration and Docker are in `migrate.rs` and `ipv6.rs`.
+//! The basic functions in every combination: IPv4 and IPv6 in containers, over IPv4 and IPv6
+//! between the hosts, on the fast path, on sleeve, and with a password. Migration and Docker are in
+//! `migrate.rs` and `ipv6.rs`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -113,7 +114,8 @@ fn check(name: &str, plan: Plan, state: &str) {
             far.container.wait_ping(address)?;
         }
 
-        // The fast path keeps working while a daemon is dead. On every path, traffic resumes after the restart.
+        // The fast path keeps working while a daemon is dead. On every path, traffic resumes after
+        // the restart.
         first.wait_connections(1, state)?;
         middle.wait_connections(2, state)?;
         middle.kill_daemon()?;
@@ -143,7 +145,8 @@ fn check_traffic(from: &Container, target: &Endpoint) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a name resolves to the addresses of both families, and each address back to the name.
+/// Checks that a name resolves to the addresses of both families, and each address back to the
+/// name.
 fn check_name(host: &Host, name: &str, address: Ipv4Addr) -> Result<()> {
     let [ipv4, ipv6] = both_families(address).map(|address| address.to_string());
     wait_for("the name and its addresses", LIMIT, || {
@@ -175,8 +178,9 @@ fn open_socket(container: &Container, address: &str, port: u16) -> Result<UdpSoc
     })
 }
 
-/// Checks that multicast of `sender` reaches `member`, which is in the same subnet, and that neither multicast nor
-/// unicast reaches `outsider`, which is on the host of `member` in another subnet.
+/// Checks that multicast of `sender` reaches `member`, which is in the same subnet, and that
+/// neither multicast nor unicast reaches `outsider`, which is on the host of `member` in another
+/// subnet.
 fn check_isolation(sender: &Container, member: &Container, outsider: &Endpoint) -> Result<()> {
     let Endpoint {
         container: outsider,

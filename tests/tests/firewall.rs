@@ -1,5 +1,5 @@
-//! Containers behind typical firewalls: unicast, multicast, broadcast and DNS work on one host and between two, also
-//! after the rules were flushed or reloaded.
+//! Containers behind typical firewalls: unicast, multicast, broadcast and DNS work on one host and
+//! between two, also after the rules were flushed or reloaded.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
@@ -24,13 +24,13 @@ fn rules(host: &Host) -> Result<String> {
 }
 
 /// Container that receives UDP packets.
-struct Receiver {
+struct UdpReceiver {
     container: Container,
     address: Ipv4Addr,
     socket: UdpSocket,
 }
 
-impl Receiver {
+impl UdpReceiver {
     fn new(host: &Host, name: &str) -> Result<Self> {
         let (container, address) = host.attached(name)?;
         let socket = netns::inside(container.netns(), || {
@@ -70,16 +70,16 @@ impl Receiver {
     }
 }
 
-/// Two containers on the first host and one on the second, all attached to weave. Another container on the first host
-/// is connected only to Docker's bridge.
-struct Containers {
-    receivers: [Receiver; 3],
+/// Two containers on the first host and one on the second, all attached to weave. Another container
+/// on the first host is connected only to Docker's bridge.
+struct FirewalledContainers {
+    receivers: [UdpReceiver; 3],
     /// Address of the first host in the weave network.
     exposed: String,
     docker: Container,
 }
 
-impl Containers {
+impl FirewalledContainers {
     fn launch(lab: &Lab) -> Result<Self> {
         need("dig")?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
@@ -103,9 +103,9 @@ impl Containers {
         host.launch(&[])?;
         other.launch(&[&host.address().to_string()])?;
         let receivers = [
-            Receiver::new(host, "a")?,
-            Receiver::new(host, "b")?,
-            Receiver::new(other, "c")?,
+            UdpReceiver::new(host, "a")?,
+            UdpReceiver::new(host, "b")?,
+            UdpReceiver::new(other, "c")?,
         ];
 
         host.weave(&["dns-add", &receivers[0].container.id(), "-h", NAME])?
@@ -119,7 +119,8 @@ impl Containers {
         })
     }
 
-    /// Checks that containers reach each other by unicast, multicast and broadcast, and can resolve names.
+    /// Checks that containers reach each other by unicast, multicast and broadcast, and can resolve
+    /// names.
     fn check(&self, when: &str) -> Result<()> {
         self.check_delivery(when)
             .and_then(|()| self.check_dns())
@@ -129,7 +130,8 @@ impl Containers {
     fn check_delivery(&self, text: &str) -> Result<()> {
         let [sender, near, far] = &self.receivers;
         for receiver in [near, far] {
-            // Without a neighbour entry, the first packet passes the bridge instead of the fast path.
+            // Without a neighbour entry, the first packet passes the bridge instead of the fast
+            // path.
             netns::ip(&[
                 "-n",
                 sender.container.netns(),
@@ -215,8 +217,8 @@ impl Containers {
     }
 }
 
-/// Runs all checks on two hosts with the typical firewall. `connection` is part of the expected line in
-/// `status connections`.
+/// Runs all checks on two hosts with the typical firewall. `connection` is part of the expected
+/// line in `status connections`.
 fn check_typical_firewall(name: &str, options: Options, connection: &str) {
     Plan::mesh(2)
         .trusted()
@@ -225,7 +227,7 @@ fn check_typical_firewall(name: &str, options: Options, connection: &str) {
         .test(name, |lab: &Lab| {
             let host = lab.host(1)?;
             let before = rules(host)?;
-            let site = Containers::launch(lab)?;
+            let site = FirewalledContainers::launch(lab)?;
             host.wait_connection_to(lab.host(2)?, &["established", connection])?;
             site.check("after launch")?;
 
@@ -233,8 +235,8 @@ fn check_typical_firewall(name: &str, options: Options, connection: &str) {
             host_firewall::load(host.netns())?;
             site.check("after a reload of the firewall")?;
 
-            // It also restores them after a complete flush. The loop retries because `-X` fails if the daemon has restored
-            // a rule since `-F`.
+            // It also restores them after a complete flush. The loop retries because `-X` fails if
+            // the daemon has restored a rule since `-F`.
             host.sh("until iptables -F && iptables -X; do :; done; nft flush ruleset")?;
             host_firewall::load(host.netns())?;
             site.check("after a flush")?;
@@ -275,16 +277,17 @@ fn firewall_with_legacy_iptables() {
     Plan::mesh(2).trusted().dual_stack().without_firewall().test("walllegacy", |lab: &Lab| {
         let host = lab.host(1)?;
         need("iptables-legacy")?;
-        let site = Containers::launch(lab)?;
+        let site = FirewalledContainers::launch(lab)?;
 
-        // Docker starts after the daemon and sets the policy DROP. The daemon must notice this, although the kernel
-        // does not report changes of legacy rules.
+        // Docker starts after the daemon and sets the policy DROP. The daemon must notice this,
+        // although the kernel does not report changes of legacy rules.
         let drop = "iptables-legacy -P FORWARD DROP; ip6tables-legacy -P FORWARD DROP; iptables-legacy -P INPUT DROP;
             iptables-legacy -A INPUT -i lo -j ACCEPT; iptables-legacy -A INPUT -i eth0 -j ACCEPT";
         host.sh(drop)?;
         site.check("after Docker's start")?;
 
-        // The daemon restores its rules after a flush. `-X` fails if it has restored one since `-F`, hence the loop.
+        // The daemon restores its rules after a flush. `-X` fails if it has restored one since
+        // `-F`, hence the loop.
         host.sh("until iptables-legacy -F && iptables-legacy -X; do :; done")?;
         host.sh("iptables-legacy -A INPUT -i lo -j ACCEPT")?;
         host.sh("iptables-legacy -A INPUT -i eth0 -j ACCEPT")?;
@@ -298,8 +301,8 @@ fn firewall_with_legacy_iptables() {
     });
 }
 
-/// The first host has its own nftables table, which drops weave's traffic. The third host does not run weave, and
-/// reaches the containers through the first.
+/// The first host has its own nftables table, which drops weave's traffic. The third host does not
+/// run weave, and reaches the containers through the first.
 #[test]
 #[ignore = "needs root"]
 fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
@@ -318,7 +321,7 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         let (host, machine) = (lab.host(1)?, lab.host(3)?);
         host.exec(&["nft", TABLE])?.ok()?;
         let before = rules(host)?;
-        let site = Containers::launch(lab)?;
+        let site = FirewalledContainers::launch(lab)?;
         site.route_through(lab, host, machine)?;
 
         // `doctor` suggests a command for each kind of traffic that the table drops.
@@ -330,11 +333,12 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
             .filter_map(|finding| Some(finding["run"][0].as_str()?.to_owned()))
             .collect();
 
-        // One finding each: between containers, to WeaveDNS, and both directions between containers and other machines
-        // in both families.
+        // One finding each: between containers, to WeaveDNS, and both directions between containers
+        // and other machines in both families.
         ensure!(remedies.len() == 6, "{output}");
 
-        // `launch` prints the same suggestions. Once they are applied, all traffic passes and the findings disappear.
+        // `launch` prints the same suggestions. Once they are applied, all traffic passes and the
+        // findings disappear.
         host.weave(&["stop"])?.ok()?;
         let printed = host
             .weave(&["launch", "--resume", "--name", &host.peer_name()])?
@@ -348,7 +352,8 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         let output = host.weave(&["doctor"])?.findings()?;
         ensure!(!output.contains("firewall's chain"), "{output}");
 
-        // After `reset`, only the suggested rules (`iifname ...`) remain in addition to the administrator's own.
+        // After `reset`, only the suggested rules (`iifname ...`) remain in addition to the
+        // administrator's own.
         host.weave(&["reset"])?.ok()?;
         let after = rules(host)?;
         let others = after
@@ -362,7 +367,8 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
     });
 }
 
-/// Settings for firewalld: the ports that README names, and Docker's bridge in a trusted zone, as Docker configures it.
+/// Settings for firewalld: the ports that README names, and Docker's bridge in a trusted zone, as
+/// Docker configures it.
 const OPEN: [&str; 4] = [
     "--add-port=6783/tcp",
     "--add-port=6783/udp",
@@ -378,7 +384,8 @@ fn open(firewalld: &Firewalld<'_>, options: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Two hosts run weave and firewalld. The third runs neither, and reaches the containers through the first.
+/// Two hosts run weave and firewalld. The third runs neither, and reaches the containers through
+/// the first.
 #[test]
 #[ignore = "needs root"]
 fn firewall_with_firewalld() {
@@ -392,16 +399,18 @@ fn firewall_with_firewalld() {
         let (first, second) = (Firewalld::start(host)?, Firewalld::start(other)?);
         open(&first, &["--permanent"])?;
         first.run(&["--reload"])?.ok()?;
-        // These settings are not permanent. A reload of firewalld would discard them, so `launch` must not cause one.
+        // These settings are not permanent. A reload of firewalld would discard them, so `launch`
+        // must not cause one.
         open(&second, &[])?;
         let before = rules(host)?;
 
-        let site = Containers::launch(lab)?;
+        let site = FirewalledContainers::launch(lab)?;
         let ports = second.run(&["--list-ports"])?.ok()?;
         ensure!(ports.contains("6784/udp"), "launch closed ports: {ports}");
         site.check("after launch")?;
 
-        // Routed traffic passes without further settings, and `doctor` finds no chain that drops it.
+        // Routed traffic passes without further settings, and `doctor` finds no chain that drops
+        // it.
         site.route_through(lab, host, machine)?;
         site.check_routed(machine, "after expose")?;
         let output = host.weave(&["doctor"])?.findings()?;
@@ -412,8 +421,8 @@ fn firewall_with_firewalld() {
         site.check_routed(machine, "after a reload")?;
         site.check("after a reload")?;
 
-        // `reset` removes weave's rules, and its policies from firewalld's permanent configuration. That takes a dozen
-        // runs of `firewall-cmd`, each with a second of processor time.
+        // `reset` removes weave's rules, and its policies from firewalld's permanent configuration.
+        // That takes a dozen runs of `firewall-cmd`, each with a second of processor time.
         run(host.command("weave-ctl")?.arg("reset"), 3 * LIMIT)?.ok()?;
         let after = rules(host)?;
         ensure!(after == before, "before: {before}\nafter: {after}");

@@ -1,12 +1,12 @@
-//! The commands that a new user runs first: what they print at a terminal, how they explain a wait, and how they change the options of a
-//! host.
+//! The commands that a new user runs first: what they print at a terminal, how they explain a wait,
+//! and how they change the options of a host.
 
 use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Block, Host, Lab, Plan, netns};
-use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::process::{BackgroundProcess, LIMIT, wait_for};
 
 /// An unused address on the hosts' network.
 const NOBODY: &str = "172.30.0.99";
@@ -111,7 +111,7 @@ fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
             host.run_dir().join("weave.sock").display()
         );
         let mut proxied =
-            Background::start(host.command("docker")?.args([&proxy, "run", "box", "true"]))?;
+            BackgroundProcess::start(host.command("docker")?.args([&proxy, "run", "box", "true"]))?;
 
         let reason = "the address range is not divided yet";
         let container = host.container("c")?.id();
@@ -289,8 +289,8 @@ fn a_restart_that_is_interrupted_or_fails_leaves_a_daemon() {
         ))?;
         wait_for_other_than(old)?;
 
-        // An interrupted restart holds the lock until it is complete, because it would overwrite other changes with the old options.
-        // The test suspends the daemon to delay the restart.
+        // An interrupted restart holds the lock until it is complete, because it would overwrite
+        // other changes with the old options. The test suspends the daemon to delay the restart.
         let (old, lock) = (daemon()?, "$WEAVE_RUN_DIR/weave-restart.lock");
         host.sh(&format!(
             "flock {lock} true; kill -STOP {old}; setsid weave-ctl restart &

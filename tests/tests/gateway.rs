@@ -1,7 +1,7 @@
 //! An address of the bridge admits only the traffic that it was assigned for (control.md 7.4).
 //!
-//! In most tests the last host is a machine on the LAN that does not run weave, and has a route to the containers through
-//! the first host.
+//! In most tests the last host is a machine on the LAN that does not run weave, and has a route to
+//! the containers through the first host.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -72,7 +72,8 @@ fn a_host_without_an_address_is_closed_also_without_its_daemon() {
         let _server = Server::start(host.netns(), PORT, "host")?;
         let (guest, _) = host.attached("guest")?;
 
-        // With this route and neighbour entry, only the firewall stands between the container and the host's address on the LAN.
+        // With this route and neighbour entry, only the firewall stands between the container and
+        // the host's address on the LAN.
         let (own, mac) = (host.ipv4()?, host.reported_name()?);
         let inside = format!("ip -n {}", guest.netns());
         let routes = format!(
@@ -250,7 +251,8 @@ fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
             let accepted = host.sh("iptables -S WEAVE-EXPOSE")?;
             ensure!(accepted.contains("--ctstate DNAT -j ACCEPT"), "{accepted}");
 
-            // The pod keeps sending to its gateway after `hide`, so no other container may get that address.
+            // The pod keeps sending to its gateway after `hide`, so no other container may get that
+            // address.
             let (gateway, other) = (host.weave(&["hide"])?.ok()?, host.container("other")?);
             host.weave(&["attach", &format!("{}/12", gateway.trim()), &other.id()])?
                 .fails_with(1)?;
@@ -287,8 +289,8 @@ fn no_host_routes_between_subnets() {
     });
 }
 
-/// Gives a host a bridge with the subnets of this number, and a container whose default route leads through it, as Docker does.
-/// Returns the container, and the addresses of its server.
+/// Gives a host a bridge with the subnets of this number, and a container whose default route leads
+/// through it, as Docker does. Returns the container, and the addresses of its server.
 fn bridged(host: &Host, bridge: &str, number: u8) -> Result<(Container, [SocketAddr; 2])> {
     let container = host.container(&format!("c{number}"))?;
     let netns = container.netns();

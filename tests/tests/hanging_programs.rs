@@ -10,8 +10,8 @@ use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Lab, Options, Plan};
 use weave_tests::process::{LIMIT, run, wait_for};
 
-/// Stands in for a program while the file `hang` exists beside it, and notes its process ID in `hanging`. While `refuse`
-/// exists, it refuses the rules of WeaveDNS, and creates `refused`.
+/// Stands in for a program while the file `hang` exists beside it, and notes its process ID in
+/// `hanging`. While `refuse` exists, it refuses the rules of WeaveDNS, and creates `refused`.
 const WRAPPER: &str = r#"#!/bin/sh
 dir=${0%/*}
 if [ -e "$dir/hang" ]; then echo $$ >>"$dir/hanging"; sleep 300; fi
@@ -103,7 +103,8 @@ fn the_daemon_works_while_the_kernel_is_slow() {
     });
 }
 
-/// The multicast filter is the last step before the interface comes up, so a hanging `nft` stops the attachment there.
+/// The multicast filter is the last step before the interface comes up, so a hanging `nft` stops
+/// the attachment there.
 #[test]
 #[ignore = "needs root"]
 fn an_attachment_that_a_crash_interrupts_is_not_left_half_done() -> Result<()> {

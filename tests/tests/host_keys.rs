@@ -1,4 +1,5 @@
-//! Clusters with host keys: `init`, `invite`, `join`, `revoke`, `recover`, and the move from a password.
+//! Clusters with host keys: `init`, `invite`, `join`, `revoke`, `recover`, and the move from a
+//! password.
 
 mod members;
 mod revocation;
@@ -9,12 +10,14 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
-use weave_membership::roster::setting::Setting;
-use weave_membership::roster::token::Token;
-use weave_membership::roster::{Applicant, Credentials, Hex, Purpose, Roster, Statement};
+use weave_membership::roster::setting::ClusterSetting;
+use weave_membership::roster::token::JoinToken;
+use weave_membership::roster::{
+    Applicant, Credentials, Hex, Roster, RosterStatement, SignaturePurpose,
+};
 use weave_tests::endpoints::{answered, longest_ping_gap};
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
-use weave_tests::process::{Background, LIMIT, Output, wait_for};
+use weave_tests::process::{BackgroundProcess, LIMIT, Output, wait_for};
 use weave_tests::wiretap::{Wiretap, secret_pings};
 
 const PASSWORD: &str = "correct horse battery staple";
@@ -66,7 +69,8 @@ fn revoke_host(admin: &Host, name: &str) -> Result<()> {
     admin.weave(&["revoke", name])?.ok().map(drop)
 }
 
-/// Returns the nicknames of the hosts that the output of `revoke` lists as having joined with the same token.
+/// Returns the nicknames of the hosts that the output of `revoke` lists as having joined with the
+/// same token.
 fn joined_with_same_token(printed: &str) -> Vec<&str> {
     let heading =
         "These hosts joined with the same token, and stay members. Revoke any that you don't know:";
@@ -120,7 +124,7 @@ fn refused(output: Output, text: &str) -> Result<()> {
     Ok(())
 }
 
-fn check_no_loss(pings: Background) -> Result<()> {
+fn check_no_loss(pings: BackgroundProcess) -> Result<()> {
     let before = answered(&pings.printed()?).len();
     wait_for("further ping responses", LIMIT, || {
         Ok((answered(&pings.printed()?).len() > before + 20).then_some(()))
@@ -178,13 +182,13 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         )?;
 
         let valid = invite(admin, &["--uses", "2"])?;
-        let token: Token = valid.parse()?;
-        let wrong = Token {
+        let token: JoinToken = valid.parse()?;
+        let wrong = JoinToken {
             secret: Hex([0; 16]),
             ..token.clone()
         };
-        let unencrypted = Token {
-            settings: vec![Setting::TrustedSubnets("0.0.0.0/0".parse()?)],
+        let unencrypted = JoinToken {
+            settings: vec![ClusterSetting::TrustedSubnets("0.0.0.0/0".parse()?)],
             ..token.clone()
         };
         let with_option = format!("--http-addr=0.0.0.0:6784 {valid}");
@@ -193,7 +197,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
             enter(guest, "join", &["--token-file", &file.to_string_lossy()])?,
             "is one word",
         )?;
-        let diverted = Token {
+        let diverted = JoinToken {
             addresses: vec![other.address().to_string()],
             ..token
         };
@@ -254,7 +258,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
                 !host.log().contains(&used[20..])
                     && !host
                         .log()
-                        .contains(&used.parse::<Token>()?.proof().to_string())
+                        .contains(&used.parse::<JoinToken>()?.proof().to_string())
             );
         }
         Ok(())
@@ -285,7 +289,7 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
                 .find(|(key, _)| **key != ours.key.public())
                 .context("no admin")?;
 
-            let admission = Statement::Admit {
+            let admission = RosterStatement::Admit {
                 ephemeral: None,
                 grants: Default::default(),
                 key: *key,
@@ -293,7 +297,7 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
                 admin: false,
                 token: None,
             };
-            let admission = ours.key.sign(Purpose::Roster, &admission);
+            let admission = ours.key.sign(SignaturePurpose::Roster, &admission);
 
             let forged = Roster::create(
                 &root,

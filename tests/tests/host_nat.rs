@@ -1,4 +1,5 @@
-//! Hosts that translate connections between containers, as kube-proxy does, and the bridge that those connections cross.
+//! Hosts that translate connections between containers, as kube-proxy does, and the bridge that
+//! those connections cross.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -74,7 +75,8 @@ fn direct_and_translated_connections_may_have_one_source_port() {
                         let stream = TcpStream::from(connect(&client, Type::STREAM, from, to)?);
                         streams.push([stream, listener.accept()?.0]);
                         flows.push(connect(&client, Type::DGRAM, from, to)?);
-                        // Each flow gets the time to leave the bridge, and must keep its own answers.
+                        // Each flow gets the time to leave the bridge, and must keep its own
+                        // answers.
                         for _ in 0..5 {
                             streams
                                 .iter()
@@ -104,7 +106,11 @@ fn direct_and_translated_connections_may_have_one_source_port() {
 }
 
 fn received_bytes(container: &Container) -> Result<u64> {
-    netns::counter(container.netns(), "ethwe", netns::Counter::ReceivedBytes)
+    netns::counter(
+        container.netns(),
+        "ethwe",
+        netns::DeviceCounter::ReceivedBytes,
+    )
 }
 
 #[test]
@@ -170,7 +176,8 @@ fn no_translation_leads_to_the_ports_of_weave_or_away_from_them() {
     Plan::mesh(2).dual_stack().without_keys().underlay(weave_tests::lab::Underlay::Ipv4).options(Options::new().kubernetes()).test("own-ports", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
 
-        // These are the rules that kube-proxy would create for a tenant's `externalIPs` and NodePorts.
+        // These are the rules that kube-proxy would create for a tenant's `externalIPs` and
+        // NodePorts.
         let (first_ip, second_ip) = (first.address(), second.address());
         let away = format!("ip daddr {{ {first_ip}, {second_ip} }} meta l4proto {{ tcp, udp }} th dport 6783-6784 dnat to 192.0.2.1");
         for host in [first, second] {

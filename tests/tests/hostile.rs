@@ -1,5 +1,5 @@
-//! Short attack on a cluster without a password, by a machine that is not a peer. `cargo xtask soak --hostile` runs the
-//! long version.
+//! Short attack on a cluster without a password, by a machine that is not a peer. `cargo xtask soak
+//! --hostile` runs the long version.
 
 use std::io::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
@@ -26,8 +26,8 @@ fn cluster_recovers_from_an_attack() {
     });
 }
 
-/// The stranger swaps the labels of two containers, in the name of their host and of one that does not exist. A full
-/// store is tested in the simulator (sim_forged.rs).
+/// The stranger swaps the labels of two containers, in the name of their host and of one that does
+/// not exist. A full store is tested in the simulator (sim_forged.rs).
 #[test]
 #[ignore = "needs root"]
 fn forged_policy_records_do_not_last() {

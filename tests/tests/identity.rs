@@ -1,5 +1,5 @@
-//! Identity of hosts: cloned machines get different peer names, disconnected peers are detected, and peers are found at
-//! new addresses.
+//! Identity of hosts: cloned machines get different peer names, disconnected peers are detected,
+//! and peers are found at new addresses.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -12,8 +12,8 @@ use weave_tests::process::wait_for;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Launches a daemon without `--name`. All hosts of a lab have the same machine ID, like cloned machines, so their
-/// default peer names are the same.
+/// Launches a daemon without `--name`. All hosts of a lab have the same machine ID, like cloned
+/// machines, so their default peer names are the same.
 fn launch_with_default_name(host: &Host, args: &[&str]) -> Result<()> {
     let nick = host.name();
     let mut all = vec!["launch", "--nickname", &nick];
@@ -41,7 +41,8 @@ fn the_cloned_host_without_containers_is_renamed() {
         let shared = first.reported_name()?;
         let (first_container, address) = first.attached("c1")?;
 
-        // The second host starts with the same peer name. It has no containers, so it takes a new name.
+        // The second host starts with the same peer name. It has no containers, so it takes a new
+        // name.
         let target = first.address().to_string();
         launch_with_default_name(second, &[&target])?;
         let other = wait_renamed(second, &shared)?;
@@ -73,7 +74,8 @@ fn the_cloned_host_without_containers_is_renamed() {
     });
 }
 
-/// Two hosts have the same peer name and state. With `--no-discovery`, each connects only to the third host.
+/// Two hosts have the same peer name and state. With `--no-discovery`, each connects only to the
+/// third host.
 #[test]
 #[ignore = "needs root"]
 fn a_third_peer_detects_a_copied_data_directory() {
@@ -89,10 +91,11 @@ fn a_third_peer_detects_a_copied_data_directory() {
         first.weave(&["stop"])?.ok()?;
         copy(&first.data_dir(), &second.data_dir())?;
 
-        // The copy, which has no containers, takes a new name and does not allocate the first host's address again.
+        // The copy, which has no containers, takes a new name and does not allocate the first
+        // host's address again.
         launch_with_default_name(first, &options)?;
-        // The first host must be connected before the copy starts: the host that joins the cluster earlier keeps the
-        // name, whichever of them has containers.
+        // The first host must be connected before the copy starts: the host that joins the cluster
+        // earlier keeps the name, whichever of them has containers.
         first.wait_connections(1, "established")?;
         launch_with_default_name(second, &options)?;
         wait_renamed(second, &shared)?;
@@ -122,8 +125,8 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The connection is idle, so no data is sent whose missing acknowledgement could reveal the failure. TCP keepalives
-/// must do so.
+/// The connection is idle, so no data is sent whose missing acknowledgement could reveal the
+/// failure. TCP keepalives must do so.
 #[test]
 #[ignore = "needs root"]
 fn tcp_keepalives_detect_a_disconnected_host() {
@@ -149,7 +152,8 @@ fn tcp_keepalives_detect_a_disconnected_host() {
     });
 }
 
-/// The first host resolves the peer's name through its own hosts file, which changes during the test.
+/// The first host resolves the peer's name through its own hosts file, which changes during the
+/// test.
 #[test]
 #[ignore = "needs root"]
 fn a_peer_given_by_name_is_found_at_its_new_address() {

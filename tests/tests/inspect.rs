@@ -1,4 +1,5 @@
-//! The whole cluster from one host: `ls`, `ping`, `flows`, `doctor --all`, `policy suggest` and `map` (docs/reference/inspection.md).
+//! The whole cluster from one host: `ls`, `ping`, `flows`, `doctor --all`, `policy suggest` and
+//! `map` (docs/reference/inspection.md).
 
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};

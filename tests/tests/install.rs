@@ -1,4 +1,5 @@
-//! Installation from the files of a release: the .deb on a host with systemd, `install.sh`, and the program alone.
+//! Installation from the files of a release: the .deb on a host with systemd, `install.sh`, and the
+//! program alone.
 
 use std::fs;
 use std::net::TcpListener;
@@ -9,7 +10,7 @@ use weave_tests::lab::{Host, Lab, Plan, UNDERLAY_SUBNETS, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::release::Release;
 use weave_tests::systemd::Systemd;
-use weave_tests::traffic::Stream;
+use weave_tests::traffic::NumberedTcpStream;
 
 /// Script that prints everything on a host that weave could have changed.
 const INVENTORY: &str = r"
@@ -173,7 +174,8 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
         );
         let install = || host.exec(&["env", "no_proxy=127.0.0.1", "sh", "-c", &line]);
 
-        // One more byte leaves a valid archive, which only the checksum can tell from the right one.
+        // One more byte leaves a valid archive, which only the checksum can tell from the right
+        // one.
         let archive = release.file(".tar.gz")?;
         let right = fs::read(&archive)?;
         fs::write(&archive, [&right[..], &[0]].concat())?;
@@ -197,7 +199,8 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
     });
 }
 
-/// Changes to a signed release or to the call of its script, each with the reason for which the script must refuse.
+/// Changes to a signed release or to the call of its script, each with the reason for which the
+/// script must refuse.
 const FORGERIES: [(&str, &str); 10] = [
     ("rm SHA256SUMS.sig", "SHA256SUMS.sig"),
     ("echo >> SHA256SUMS", "no valid signature"),
@@ -306,7 +309,7 @@ fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
         other.wait_connections(1, "established unencrypted fastdp")?;
         near.wait_ping(address)?;
 
-        let stream = Stream::start(near.netns(), far.netns(), address)?;
+        let stream = NumberedTcpStream::start(near.netns(), far.netns(), address)?;
         stream.wait_more(50)?;
         let restarted = host.sh(&format!("{replace}; {program} restart"))?;
         ensure!(restarted.is_empty(), "{restarted}");

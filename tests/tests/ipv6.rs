@@ -7,8 +7,8 @@ use weave_tests::endpoints::implied_ipv6;
 use weave_tests::engine::{Engine, need};
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::proxied::World;
-use weave_tests::traffic::{Stream, bulk_tcp};
+use weave_tests::proxied::ProxiedEngine;
+use weave_tests::traffic::{NumberedTcpStream, bulk_tcp};
 
 /// DNS address for the hosts' own programs.
 const DNS: &str = "--dns-listen-address=127.0.0.1:53";
@@ -75,7 +75,8 @@ fn containers_have_both_families() {
             "20000",
             &b6.to_string(),
         ];
-        // A new connection may still use sleeve, which refuses long packets until it has measured the path.
+        // A new connection may still use sleeve, which refuses long packets until it has measured
+        // the path.
         wait_for("an answer to a fragmented ping", LIMIT, || {
             a.exec(&large)?.ok().map(Some)
         })?;
@@ -93,7 +94,7 @@ fn containers_have_both_families() {
         ensure!(weave(second, "dns-lookup a")? == format!("{a4}\n"));
 
         // Killing and restarting the daemon changes nothing.
-        let stream = Stream::start(a.netns(), b.netns(), b6)?;
+        let stream = NumberedTcpStream::start(a.netns(), b.netns(), b6)?;
         stream.wait_more(50)?;
         second.kill_daemon()?;
         stream.wait_more(50)?;
@@ -184,14 +185,14 @@ fn a_name_has_an_aaaa_record_only_while_its_container_has_the_address() {
 fn a_prefix_that_overlaps_a_route_is_reported() {
     Plan::mesh(1).dual_stack().test("sixroute", |lab: &Lab| {
         let host = lab.host(1)?;
-        host.exec(&["ip", "route", "add", "fd77::/16", "dev", "eth0"])?
+        host.exec(&["ip", "route", "add", "fd77:6561:7665::/120", "dev", "eth0"])?
             .ok()?;
 
         let launched = host.weave(&["launch", "--no-restart", "--ipv6"])?;
         ensure!(launched.success(), "{launched}");
         for text in [launched.stderr, host.weave(&["doctor"])?.stdout] {
             ensure!(
-                text.contains("fd77::/16") && text.contains("--ipalloc-range6"),
+                text.contains("fd77:6561:7665::/120") && text.contains("--ipalloc-range6"),
                 "{text}"
             );
         }
@@ -205,7 +206,8 @@ fn containers_get_ipv6_when_the_mtu_allows_it() {
     Plan::mesh(1).dual_stack().test("sixmtu", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--mtu=1200"])?;
-        // IPv6 needs an MTU of at least 1280, so these containers get their IPv6 addresses only after the restart.
+        // IPv6 needs an MTU of at least 1280, so these containers get their IPv6 addresses only
+        // after the restart.
         let ((a, _), (_, b4)) = (host.attached("a")?, host.attached("b")?);
         weave(host, "stop")?;
         host.launch(&["--mtu=1400"])?;
@@ -221,7 +223,8 @@ fn hosts_reach_containers_of_both_families() {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (a, a4) = second.attached("a")?;
 
-        // `expose` also gives the host the derived IPv6 address, and adds a masquerading rule for the prefix.
+        // `expose` also gives the host the derived IPv6 address, and adds a masquerading rule for
+        // the prefix.
         let exposed: Ipv4Addr = weave(first, "expose")?.trim().parse()?;
         a.wait_ping(implied_ipv6(exposed))?;
         first
@@ -262,7 +265,8 @@ fn hosts_reach_containers_of_both_families() {
         })?;
         a.wait_ping(implied_ipv6(exposed))?;
 
-        // An explicit IPv6 address can be exposed, too. `hide` removes the addresses and their rules.
+        // An explicit IPv6 address can be exposed, too. `hide` removes the addresses and their
+        // rules.
         weave(first, "expose fd00:9::1/64")?;
         ensure!(weave(first, "ps weave:expose")?.contains("fd00:9::1/64"));
         weave(first, "hide fd00:9::1/64")?;
@@ -288,7 +292,8 @@ fn containers_can_have_explicit_ipv6_addresses() {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (a, b) = (first.container("a")?, second.container("b")?);
 
-        // Containers reach each other at explicit addresses, with or without an IPv4 address beside them.
+        // Containers reach each other at explicit addresses, with or without an IPv4 address beside
+        // them.
         let printed = weave(
             first,
             &format!("attach 10.2.1.1/24 fd00:1::5/64 {}", a.id()),
@@ -315,7 +320,8 @@ fn containers_can_have_explicit_ipv6_addresses() {
         weave(first, &format!("dns-remove fd00:1::5 {}", a.id()))?;
         wait_answer(second, "a.weave.local AAAA", &[])?;
 
-        // An address derived from an IPv4 address is refused, because it may belong to another container.
+        // An address derived from an IPv4 address is refused, because it may belong to another
+        // container.
         let refused = first
             .weave(&["attach", "fd77:6561:7665::5/64", &a.id()])?
             .fails_with(1)?;
@@ -371,14 +377,15 @@ fn a_new_ipv6_prefix_applies_to_attached_containers() {
 #[ignore = "needs root"]
 fn docker_containers_have_both_families() {
     Plan::mesh(1).dual_stack().test("sixdocker", |lab: &Lab| {
-        let world = World::start(lab.host(1)?)?;
+        let world = ProxiedEngine::start(lab.host(1)?)?;
         world.launch(&["--rewrite-inspect"])?;
 
         // A container that is started through the proxy gets a derived IPv6 address.
         let shown = world.run(&[], &["ip", "-6", "-o", "address", "show", "dev", "ethwe"])?;
         ensure!(shown.contains("fd77:6561:7665::"), "{shown}");
 
-        // `WEAVE_CIDR` may mix both families. IPv6 addresses appear in `ps`, `docker inspect` and /etc/hosts.
+        // `WEAVE_CIDR` may mix both families. IPv6 addresses appear in `ps`, `docker inspect` and
+        // /etc/hosts.
         world.run_detached(
             "c1",
             &["--env=WEAVE_CIDR=10.2.1.3/24 fd00:1::3/64 net:default"],
@@ -408,7 +415,7 @@ fn docker_containers_have_both_families() {
 #[ignore = "needs root"]
 fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
     Plan::mesh(1).dual_stack().test("sixoff", |lab: &Lab| {
-        let (host, world) = (lab.host(1)?, World::start(lab.host(1)?)?);
+        let (host, world) = (lab.host(1)?, ProxiedEngine::start(lab.host(1)?)?);
         world.launch(&[])?;
         world.run_detached("proxied", &[])?;
         world
@@ -429,7 +436,8 @@ fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
             .engine
             .weave(&["options", "set", "--ipv6=false"])?
             .ok()?;
-        // Containers that ran before are set up first, so their names are complete when a new one has its own.
+        // Containers that ran before are set up first, so their names are complete when a new one
+        // has its own.
         world
             .engine
             .run_with("box", &["--net=weave", "--name=later"])?;

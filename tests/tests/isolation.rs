@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use anyhow::{Context, Result, ensure};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
-use weave_tests::packets::{self, SERVICE_TAG, Sender, TAG};
+use weave_tests::packets::{self, FrameSender, SERVICE_TAG, TAG};
 use weave_tests::process::{LIMIT, wait_for};
 
 const IPV4: u16 = 0x0800;
@@ -46,7 +46,8 @@ fn the_debug_log_contains_dropped_frames_with_a_reason() {
         let target = host.attach(&target, &["10.2.1.2/24"])?[0];
         forger.wait_ping(target)?;
 
-        // The container replaces its address by one that weave has not assigned to it. The log names its MAC address.
+        // The container replaces its address by one that weave has not assigned to it. The log
+        // names its MAC address.
         run_ip(&forger, &["address", "flush", "dev", "ethwe"])?;
         run_ip(&forger, &["address", "add", "10.2.1.99/24", "dev", "ethwe"])?;
         forger.no_ping(target)?;
@@ -124,7 +125,8 @@ fn frames_with_forged_addresses_are_dropped() {
         first.attach(&red, &["10.2.2.99/24"])?;
         red.wait_ping(blue2)?;
         first.detach(&red, &["10.2.2.99/24"])?;
-        // The daemon learns of the detach from the kernel, and handles that before it answers a request.
+        // The daemon learns of the detach from the kernel, and handles that before it answers a
+        // request.
         first.weave(&["status"])?.ok()?;
         run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         red.no_ping(blue2)?;
@@ -156,7 +158,7 @@ fn frames_with_forged_addresses_are_dropped() {
 }
 
 /// Container in two subnets that receives UDP packets.
-struct Target {
+struct SpoofingTarget {
     container: Container,
     mac: [u8; 6],
     /// Address in the sender's subnet, and address in the subnet to which the sender has no access.
@@ -164,7 +166,7 @@ struct Target {
     socket: UdpSocket,
 }
 
-impl Target {
+impl SpoofingTarget {
     fn new(host: &Host, addresses: [&str; 2]) -> Result<Self> {
         let container = host.container("target")?;
         let given = host.attach(&container, &addresses)?;
@@ -221,11 +223,11 @@ fn vlan_tags_do_not_hide_forged_addresses() {
             .first()
             .context("attach printed no address")?;
         let forged = Ipv4Addr::new(10, 2, 2, 99);
-        let sender = Sender::open(red.netns(), "ethwe")?;
+        let sender = FrameSender::open(red.netns(), "ethwe")?;
 
         for target in [
-            Target::new(first, ["10.2.1.2/24", "10.2.2.2/24"])?,
-            Target::new(second, ["10.2.1.3/24", "10.2.2.3/24"])?,
+            SpoofingTarget::new(first, ["10.2.1.2/24", "10.2.2.2/24"])?,
+            SpoofingTarget::new(second, ["10.2.1.3/24", "10.2.2.3/24"])?,
         ] {
             let [same_subnet, other] = target.addresses;
             red.wait_ping(same_subnet)?;
@@ -233,8 +235,8 @@ fn vlan_tags_do_not_hide_forged_addresses() {
                 sender.send(target.mac, &packets::tagged(tags, ethertype, packet))
             };
 
-            // Forged UDP and ARP packets are dropped behind any tags. So are packets that end one byte before the end
-            // of the source address (16 bytes into IPv4, 18 into ARP).
+            // Forged UDP and ARP packets are dropped behind any tags. So are packets that end one
+            // byte before the end of the source address (16 bytes into IPv4, 18 into ARP).
             let before = dropped(first, "drop_spoofed_ip")?;
             let udp_packet = packets::udp(forged, other, PORT, "spoofed");
             let arp_request = packets::arp_request(sender.mac, forged, other);
@@ -255,7 +257,8 @@ fn vlan_tags_do_not_hide_forged_addresses() {
             // More tags than the check examines.
             send(&[TAG; 4], IPV4, &udp_packet)?;
             sent += 1;
-            // An 802.2 SNAP frame, which is not examined, because no receiver accepts IPv4 in such frames.
+            // An 802.2 SNAP frame, which is not examined, because no receiver accepts IPv4 in such
+            // frames.
             let snap = [&[0xaa, 0xaa, 3, 0, 0, 0, 8, 0], &udp_packet[..]].concat();
             send(&[], u16::try_from(snap.len())?, &snap)?;
 
@@ -267,8 +270,8 @@ fn vlan_tags_do_not_hide_forged_addresses() {
                 "the receiver accepted a forged ARP request"
             );
 
-            // Frames with valid addresses arrive, with and without tags. As they are the first to arrive, no forged
-            // frame did.
+            // Frames with valid addresses arrive, with and without tags. As they are the first to
+            // arrive, no forged frame did.
             for tags in TAGS {
                 let text = format!("{tags:?}");
                 send(tags, IPV4, &packets::udp(own, same_subnet, PORT, &text))?;

@@ -1,8 +1,8 @@
-//! The fast path on the running kernel, and the features that this kernel has. Lines that begin with `FEATURE` become
-//! the table in docs/reference/kernels.md.
+//! The fast path on the running kernel, and the features that this kernel has. Lines that begin
+//! with `FEATURE` become the table in docs/reference/kernels.md.
 
 use anyhow::{Result, ensure};
-use weave_overlay::fastdp::maps::Maps;
+use weave_overlay::fastdp::maps::FastPathMaps;
 use weave_tests::endpoints::{attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6};
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
@@ -10,8 +10,9 @@ use weave_tests::verifier::verified_instructions;
 
 /// Most instructions that the verifier of Linux 6.12 may process for one program.
 ///
-/// Kernels refuse a program at a million, but their counts for the same program differ tenfold. A limit that suits all of
-/// them would notice no costly loop, so this one is checked on a single kernel.
+/// Kernels refuse a program at a million, but their counts for the same program differ tenfold. A
+/// limit that suits all of them would notice no costly loop, so this one is checked on a single
+/// kernel.
 const MAX_VERIFIED_INSTRUCTIONS: u32 = 130_000;
 
 #[test]
@@ -59,9 +60,10 @@ fn the_programs_load_and_carry_traffic() {
             let ends = attach_all(lab)?;
             let (near, far) = first_and_last(&ends)?;
             near.container.wait_ping(far.ip)?;
-            let maps = Maps::open(first.bpf_dir())?;
-            // On a slow machine, late heartbeats can move a whole transfer to sleeve (the userspace overlay), so transfers
-            // are repeated until the counters rise. A failed transfer ends the test at once.
+            let maps = FastPathMaps::open(first.bpf_dir())?;
+            // On a slow machine, late heartbeats can move a whole transfer to sleeve (the userspace
+            // overlay), so transfers are repeated until the counters rise. A failed transfer ends
+            // the test at once.
             wait_for("a transfer on the fast path", LIMIT, || {
                 let transfer = bulk_tcp_both_ways(near, far, 200_000);
                 let counters = maps.counters()?;
@@ -73,7 +75,8 @@ fn the_programs_load_and_carry_traffic() {
 
             near.container.wait_ping(implied_ipv6(far.ip))?;
 
-            // The VXLAN packet keeps the user ID of a local sender, and must pass although that user is not root.
+            // The VXLAN packet keeps the user ID of a local sender, and must pass although that
+            // user is not root.
             first.weave(&["expose"])?.ok()?;
             // ping gives up at once if ARP gets no answer within three seconds.
             wait_for("a ping response for an unprivileged user", LIMIT, || {

@@ -1,5 +1,5 @@
-//! weave as the network of a real Kubernetes cluster: `cargo xtask test kubernetes`. A cluster takes long to start,
-//! so each test checks several things in turn.
+//! weave as the network of a real Kubernetes cluster: `cargo xtask test kubernetes`. A cluster
+//! takes long to start, so each test checks several things in turn.
 
 mod account;
 mod guide;
@@ -21,7 +21,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_api_types::Ipam;
 use weave_tests::kubernetes::{
-    Cluster, PORT, Pod, ProxyMode, Reply, contrib, eventually, programs, request_tcp,
+    Cluster, PORT, Pod, PodReply, ProxyMode, contrib, eventually, programs, request_tcp,
 };
 use weave_tests::lab::{Host, Plan, Underlay, netns};
 
@@ -58,7 +58,8 @@ fn step<T>(name: &'static str, body: impl FnOnce() -> Result<T>) -> Result<T> {
     Ok(value)
 }
 
-/// Creates a Service for TCP and UDP port 80 in front of the pod with the same name. Returns its cluster address.
+/// Creates a Service for TCP and UDP port 80 in front of the pod with the same name. Returns its
+/// cluster address.
 fn service(cluster: &Cluster, name: &str, mut spec: Value) -> Result<SocketAddr> {
     let port = |protocol: &str| json!({"name": protocol.to_lowercase(), "protocol": protocol, "port": 80, "targetPort": PORT});
     spec["selector"] = json!({"name": name});
@@ -75,11 +76,12 @@ fn service(cluster: &Cluster, name: &str, mut spec: Value) -> Result<SocketAddr>
     Ok((ip, 80).into())
 }
 
-/// Waits until `server` answers a connection from a network namespace. Returns the source address that the server saw.
+/// Waits until `server` answers a connection from a network namespace. Returns the source address
+/// that the server saw.
 fn reach(from: &str, to: SocketAddr, server: &Pod) -> Result<IpAddr> {
     let what = format!("{} to answer {from} at {to}", server.name);
     let (
-        Reply {
+        PodReply {
             server: name,
             client,
         },

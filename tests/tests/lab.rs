@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weave_tests::impair::{Impairments, Relay};
 use weave_tests::lab::firewall::{SLEEVE_PORT, VXLAN_PORT};
-use weave_tests::lab::{Host, Lab, Link, MtuLimit, Nat, Plan, Underlay, Wiring, netns};
+use weave_tests::lab::{Host, Lab, MtuLimit, Nat, Plan, SiteLink, Underlay, Wiring, netns};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::traffic::{Stream, bulk_tcp};
+use weave_tests::traffic::{NumberedTcpStream, bulk_tcp};
 
 fn reaches(from: &Host, address: IpAddr) -> Result<bool> {
     Ok(from
@@ -54,7 +54,8 @@ fn hosts_in_a_line_reach_their_neighbours_only() {
                 "h1 and h3 share a segment"
             );
 
-            // Routes at both ends must not help, because the host between them does not forward packets.
+            // Routes at both ends must not help, because the host between them does not forward
+            // packets.
             first
                 .exec(&["ip", "route", "add", "172.30.1.0/24", "via", "172.30.0.2"])?
                 .ok()?;
@@ -276,7 +277,8 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
                 for number in part * 100..(part + 1) * 100 {
                     sender.send_to(&number.to_be_bytes(), target)?;
                 }
-                // A marker ends each group, because silence may also mean that the relay is stalled.
+                // A marker ends each group, because silence may also mean that the relay is
+                // stalled.
                 let marker = 2000 + part;
                 wait_for("the end of a group of packets", LIMIT, || {
                     sender.send_to(&marker.to_be_bytes(), target)?;
@@ -291,7 +293,8 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
                 })?;
             }
 
-            // Of 2,000 packets, about 5 % are lost, 5 % duplicated and 10 % reordered. The ranges allow for chance.
+            // Of 2,000 packets, about 5 % are lost, 5 % duplicated and 10 % reordered. The ranges
+            // allow for chance.
             let mut distinct = numbers.clone();
             distinct.sort_unstable();
             distinct.dedup();
@@ -339,13 +342,13 @@ fn a_site_is_rewired_under_traffic() {
     let plan = Plan::mesh(2).underlay(Underlay::Both).without_firewall();
     plan.test("lab-site", |lab: &Lab| {
         let (outside, inside) = (lab.host(1)?, lab.host(2)?);
-        let stream = Stream::start(outside.netns(), inside.netns(), inside.address())?;
+        let stream = NumberedTcpStream::start(outside.netns(), inside.netns(), inside.address())?;
         let plain = Wiring::default();
         let mut site = lab.site(&[inside], plain)?;
 
         for wiring in [
-            plain.link(Link::Tun).two_uplinks(),
-            plain.link(Link::Tap).bridged(),
+            plain.link(SiteLink::Tun).two_uplinks(),
+            plain.link(SiteLink::Tap).bridged(),
             plain.bridged().two_uplinks(),
         ] {
             site.rewire(wiring)?;

@@ -1,4 +1,5 @@
-//! End-to-end tests: daemons on virtual hosts, one module for each subject. They are one program, which is linked once.
+//! End-to-end tests: daemons on virtual hosts, one module for each subject. They are one program,
+//! which is linked once.
 //!
 //! All need root, so `cargo test` ignores them and `cargo xtask test` runs them.
 #![allow(clippy::unwrap_used)]

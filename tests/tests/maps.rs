@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weave_common::{MacEntry, MacKey};
-use weave_overlay::fastdp::maps::Maps;
-use weave_overlay::fastdp::table::Hash;
+use weave_overlay::fastdp::maps::FastPathMaps;
+use weave_overlay::fastdp::table::BpfHashMap;
 use weave_tests::endpoints::{attach_all, first_and_last, wait_all_pings};
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
@@ -26,7 +26,7 @@ fn repaired(host: &Host, map: &str) -> Result<u64> {
 }
 
 fn read_entries<const KEY: usize, const VALUE: usize>(
-    map: &Hash<[u8; KEY], [u8; VALUE]>,
+    map: &BpfHashMap<[u8; KEY], [u8; VALUE]>,
 ) -> Result<BTreeMap<[u8; KEY], [u8; VALUE]>> {
     Ok(map.entries()?.into_iter().collect())
 }
@@ -36,16 +36,17 @@ fn is_at_port((_, entry): &(MacKey, MacEntry)) -> bool {
     entry.flags == MacEntry::LOCAL && entry.ifindex != 0
 }
 
-/// Deletes, changes and adds entries of a map, and waits each time until the daemon has repaired them. `KEY` and
-/// `VALUE` are sizes in bytes.
+/// Deletes, changes and adds entries of a map, and waits each time until the daemon has repaired
+/// them. `KEY` and `VALUE` are sizes in bytes.
 fn check_repairs<const KEY: usize, const VALUE: usize>(
     host: &Host,
     name: &'static str,
 ) -> Result<()> {
-    let mut map = Hash::<[u8; KEY], [u8; VALUE]>::open(host.bpf_dir(), name)?;
+    let mut map = BpfHashMap::<[u8; KEY], [u8; VALUE]>::open(host.bpf_dir(), name)?;
 
-    // A late heartbeat moves the connection to sleeve (the userspace overlay) for a moment. Entries read during that
-    // moment would never be restored, so they are read until they are stable on the fast path.
+    // A late heartbeat moves the connection to sleeve (the userspace overlay) for a moment. Entries
+    // read during that moment would never be restored, so they are read until they are stable on
+    // the fast path.
     let expected = wait_for(&format!("stable entries of {name}"), LIMIT, || {
         let entries = read_entries(&map)?;
         host.wait_connections(1, "established unencrypted fastdp")?;
@@ -54,7 +55,8 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(
     ensure!(!expected.is_empty(), "{name} is empty");
     let original: Vec<_> = map.entries()?;
 
-    // All entries are deleted, then zeroed, then overwritten with garbage. Each round also adds a foreign key.
+    // All entries are deleted, then zeroed, then overwritten with garbage. Each round also adds a
+    // foreign key.
     for value in [None, Some([0; VALUE]), Some([0xa5; VALUE])] {
         let before = repaired(host, name)?;
         for (key, _) in &original {
@@ -96,12 +98,12 @@ fn the_daemon_repairs_its_bpf_maps() {
         check_repairs::<4, 72>(host, "PEERS")?;
         near.container.wait_ping(far.ip)?;
         check_repairs::<4, 520>(host, "FLOODS")?;
-        check_repairs::<16, { size_of::<weave_common::Sender>() }>(host, "SENDERS")?;
+        check_repairs::<16, { size_of::<weave_common::VxlanSender>() }>(host, "SENDERS")?;
         near.container.wait_ping(far.ip)?;
-        check_repairs::<4, { size_of::<weave_common::Source>() }>(host, "SOURCES")?;
+        check_repairs::<4, { size_of::<weave_common::PortSources>() }>(host, "SOURCES")?;
 
         // The container's MAC address is restored without traffic. The others are learnt again.
-        let mut macs = Hash::<MacKey, MacEntry>::open(host.bpf_dir(), "MACS")?;
+        let mut macs = BpfHashMap::<MacKey, MacEntry>::open(host.bpf_dir(), "MACS")?;
         let (own, right) = macs
             .entries()?
             .into_iter()
@@ -116,7 +118,8 @@ fn the_daemon_repairs_its_bpf_maps() {
                 ..right
             }),
         ] {
-            // No member can take an address that seems to be on this host, so that entry would have to expire.
+            // No member can take an address that seems to be on this host, so that entry would have
+            // to expire.
             let is_local = wrong.is_some_and(|entry| entry.flags == MacEntry::LOCAL);
             for (mac, _) in macs.entries()? {
                 if mac == own || !is_local {
@@ -136,7 +139,7 @@ fn the_daemon_repairs_its_bpf_maps() {
         ensure!(repaired(host, "MACS")? > 0);
 
         // Zeroed settings are restored, which counts as one repair.
-        let mut maps = Maps::open(host.bpf_dir())?;
+        let mut maps = FastPathMaps::open(host.bpf_dir())?;
         maps.set_config(Default::default())?;
         wait_for("a repair of the settings", LIMIT, || {
             Ok((maps.config()?.short_id != 0 && repaired(host, "CONFIG")? > 0).then_some(()))

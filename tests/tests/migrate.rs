@@ -1,5 +1,5 @@
-//! Migration from Weave Net, with its bridge still in place. The state file was written by Weave Net 2.8.1; its
-//! interfaces are created by the test (wire.md 9.1, 9.2).
+//! Migration from Weave Net, with its bridge still in place. The state file was written by Weave
+//! Net 2.8.1; its interfaces are created by the test (wire.md 9.1, 9.2).
 
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -23,8 +23,8 @@ const REPORT: &str = concat!(
     "/testkit/fixtures/golden/06-connect-unreachable.h1.report.json"
 );
 
-/// Creates the interfaces that exist after `weave stop` of Weave Net: the bridge, the veth pair for packet capture, and
-/// an attached container.
+/// Creates the interfaces that exist after `weave stop` of Weave Net: the bridge, the veth pair for
+/// packet capture, and an attached container.
 fn create_weave_net_interfaces(host: &Host, container: &str) -> Result<()> {
     let here = host.netns();
     for command in [
@@ -81,8 +81,9 @@ fn forwarding_table(host: &Host) -> Result<String> {
     host.exec(&["bridge", "fdb", "show", "br", "weave"])?.ok()
 }
 
-/// Adds outdated entries to the bridge's forwarding table, as learnt while Weave Net ran: the MAC address of a
-/// container on another host is behind local ports. The old container's neighbour table contains this MAC address, too.
+/// Adds outdated entries to the bridge's forwarding table, as learnt while Weave Net ran: the MAC
+/// address of a container on another host is behind local ports. The old container's neighbour
+/// table contains this MAC address, too.
 fn add_outdated_entries(host: &Host, old: &Container, far: &Container, there: &str) -> Result<()> {
     let mac = mac(far)?;
     let neighbour = format!("neigh replace {there} lladdr {mac} dev ethwe nud permanent");
@@ -118,7 +119,8 @@ fn launch_takes_over_from_weave_net_and_connects_over_ipv6() {
     check_takeover(Underlay::Ipv6);
 }
 
-/// Launches the first host on the interfaces, state file and report of Weave Net. The second host already runs weave.
+/// Launches the first host on the interfaces, state file and report of Weave Net. The second host
+/// already runs weave.
 fn check_takeover(underlay: Underlay) {
     let name = format!("migrate-{underlay:?}");
     Plan::mesh(2).without_keys().dual_stack().underlay(underlay).test(&name, |lab| {
@@ -142,8 +144,8 @@ fn check_takeover(underlay: Underlay) {
         fs::copy(&source, &file)?;
         fs::copy(REPORT, first.data_dir().join("weave-report.json"))?;
 
-        // The peer name is taken from the bridge. The path in `--resolv-conf` existed only in the container of Weave
-        // Net.
+        // The peer name is taken from the bridge. The path in `--resolv-conf` existed only in the
+        // container of Weave Net.
         let peer = second.address().to_string();
         let resolv = "/var/run/weave/etc/resolv.conf";
         #[rustfmt::skip]
@@ -152,12 +154,14 @@ fn check_takeover(underlay: Underlay) {
         ensure!(launched.success() && launched.stderr.contains(resolv), "{launched}");
         first.wait_connection_to(second, &["established fastdp"])?;
 
-        // Outdated entries of the forwarding table are removed, so that the first frame finds its target.
+        // Outdated entries of the forwarding table are removed, so that the first frame finds its
+        // target.
         let known = forwarding_table(first)?;
         ensure!(!known.contains("vethwe-bridge") && !known.contains("02:00:00:00:77:77"), "{known}");
         old.wait_ping(there)?;
 
-        // Weave Net recorded the container with another ID. This must not be reported as a conflict.
+        // Weave Net recorded the container with another ID. This must not be reported as a
+        // conflict.
         ensure!(!first.log().contains("already owned"), "{}", first.log());
 
         // DNS names are imported from the report.
@@ -203,7 +207,8 @@ fn check_takeover(underlay: Underlay) {
             Ok(Some(()))
         })?;
 
-        // A launch does not change the state file, and reads it only once: a later launch ignores its content.
+        // A launch does not change the state file, and reads it only once: a later launch ignores
+        // its content.
         ensure!(fs::read(&file)? == fs::read(&source)?, "the state file was changed");
         first.weave(&["stop"])?.ok()?;
         fs::write(&file, b"nobody reads this any more")?;
@@ -212,7 +217,8 @@ fn check_takeover(underlay: Underlay) {
         // Five imported addresses, and that of the new container.
         ensure!(page.contains("(6 active)"), "{page}");
 
-        // Weave Net has run on this host again. Its newer state is used if the state file was copied to the host.
+        // Weave Net has run on this host again. Its newer state is used if the state file was
+        // copied to the host.
         for has_newer_state in [false, true] {
             first.weave(&["stop", "--for-weave-net"])?.ok()?;
             if has_newer_state {
@@ -264,7 +270,8 @@ fn launch_refuses_an_unusable_state_file_of_weave_net() {
         });
 }
 
-/// Runs `stop --for-weave-net`, and checks that the host is ready for Weave Net and that both containers stay connected.
+/// Runs `stop --for-weave-net`, and checks that the host is ready for Weave Net and that both
+/// containers stay connected.
 fn stop_for_weave_net(
     host: &Host,
     [(first, here), (second, there)]: [(&Container, Ipv4Addr); 2],
@@ -288,7 +295,8 @@ fn stop_for_weave_net(
         second.id()
     );
 
-    // The UDP port is free, no BPF programs are attached, and Weave Net's veth pair for packet capture exists.
+    // The UDP port is free, no BPF programs are attached, and Weave Net's veth pair for packet
+    // capture exists.
     let links = host.exec(&["ip", "-o", "link"])?.ok()?;
     ensure!(
         !links.contains("vxlan") && !links.contains("vethwe-sleeve"),
@@ -319,7 +327,8 @@ fn stop_for_weave_net(
 #[test]
 #[ignore = "needs root"]
 fn stop_for_weave_net_prepares_the_host_for_weave_net() {
-    // With a firewall that drops packets, containers would be disconnected until Weave Net adds its own rules.
+    // With a firewall that drops packets, containers would be disconnected until Weave Net adds its
+    // own rules.
     Plan::mesh(1)
         .without_keys()
         .dual_stack()
@@ -494,7 +503,8 @@ fn going_back_puts_the_current_state_into_weavedb() {
                 text.contains(&kept.id()) && text.contains(pod.netns()) && !text.contains("cni:")
             );
 
-            // Weave Net runs: it changes its file, detaches a container, and hides the host. Another `stop` keeps its file.
+            // Weave Net runs: it changes its file, detaches a container, and hides the host.
+            // Another `stop` keeps its file.
             let newer = [written, vec![0; 4096]].concat();
             fs::write(&file, &newer)?;
             engine.docker(&["cp", &path, inside])?.ok()?;
@@ -507,7 +517,8 @@ fn going_back_puts_the_current_state_into_weavedb() {
                 "the newer state of Weave Net was overwritten"
             );
 
-            // The next migration reads the ring from that file, and restores nothing that has ended.
+            // The next migration reads the ring from that file, and restores nothing that has
+            // ended.
             second.weave(&["stop"])?.ok()?;
             first.launch(&[])?;
             ensure!(
@@ -540,7 +551,8 @@ fn going_back_puts_the_current_state_into_weavedb() {
         });
 }
 
-/// Waits until `policy check` gives the expected verdict on a connection from the client with this number to the server.
+/// Waits until `policy check` gives the expected verdict on a connection from the client with this
+/// number to the server.
 fn wait_verdict(host: &Host, server: &App, number: u8, is_allowed: bool) -> Result<()> {
     wait_for(
         &format!("client {number} to be allowed: {is_allowed}"),

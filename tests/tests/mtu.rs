@@ -1,5 +1,5 @@
-//! Hosts and paths with different MTUs use the fast path, and packets of containers are never silently dropped for
-//! their size.
+//! Hosts and paths with different MTUs use the fast path, and packets of containers are never
+//! silently dropped for their size.
 
 use anyhow::{Result, ensure};
 use weave_tests::endpoints::{
@@ -11,7 +11,8 @@ use weave_tests::traffic::bulk_tcp;
 
 const FAST: &str = "established unencrypted fastdp";
 
-/// Checks that pings of 3,000 bytes arrive, with and without fragmentation by the sender, and that TCP works.
+/// Checks that pings of 3,000 bytes arrive, with and without fragmentation by the sender, and that
+/// TCP works.
 fn check_all_sizes(from: &Container, to: &Endpoint) -> Result<()> {
     for df in ["want", "dont"] {
         let what = format!(
@@ -29,7 +30,8 @@ fn check_all_sizes(from: &Container, to: &Endpoint) -> Result<()> {
 
 /// Checks that `doctor` does not mistake a small MTU for a firewall that blocks packets.
 fn no_firewall_finding(host: &Host) -> Result<()> {
-    // `doctor` also suspects a firewall until the peers' reports of their established connections have arrived.
+    // `doctor` also suspects a firewall until the peers' reports of their established connections
+    // have arrived.
     wait_for("doctor to suspect no firewall", LIMIT, || {
         let printed = host.weave(&["doctor"])?.findings()?;
         ensure!(!printed.contains("firewall"), "{printed}");
@@ -89,7 +91,8 @@ fn hosts_with_different_mtus() {
     });
 }
 
-/// The first and the middle host have an MTU of 9000, the last has 1500. The first reaches the last only by relay.
+/// The first and the middle host have an MTU of 9000, the last has 1500. The first reaches the last
+/// only by relay.
 #[test]
 #[ignore = "needs root"]
 fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
@@ -130,8 +133,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
                 host.wait_connection_to(other, &[FAST, "mtu=1412"])?;
             }
 
-            // The path starts to drop packets above 1400 bytes silently, and both hosts detect this. VXLAN needs 50 of
-            // these bytes over IPv4, and 70 over IPv6.
+            // The path starts to drop packets above 1400 bytes silently, and both hosts detect
+            // this. VXLAN needs 50 of these bytes over IPv4, and 70 over IPv6.
             let mtu = if first.address().is_ipv4() {
                 "mtu=1350"
             } else {
@@ -151,8 +154,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             check_all_sizes(&near.container, far)?;
             check_all_sizes(&far.container, near)?;
 
-            // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
-            // not report the path MTU meanwhile.
+            // The check is repeated, because a late heartbeat moves the connection to sleeve for a
+            // while, and `doctor` does not report the path MTU meanwhile.
             wait_for("doctor to report the path MTU", LIMIT, || {
                 let printed = first.weave(&["doctor"])?.findings()?;
                 ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
@@ -174,7 +177,8 @@ fn the_fast_path_adapts_to_a_smaller_mtu_of_an_interface() {
         let (near, far) = first_and_last(&ends)?;
         let _traffic = keep_busy(near, far)?;
 
-        // One host's kernel knows the new MTU. The other host measures it; its port may pass the length of a VLAN tag more.
+        // One host's kernel knows the new MTU. The other host measures it; its port may pass the
+        // length of a VLAN tag more.
         lab.set_mtu(second, 1300)?;
         let mtu = if first.address().is_ipv4() {
             "mtu=125"

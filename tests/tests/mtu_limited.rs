@@ -1,4 +1,5 @@
-//! A path MTU applies only to its pair of hosts. It changes no container's interface, and only probes determine it.
+//! A path MTU applies only to its pair of hosts. It changes no container's interface, and only
+//! probes determine it.
 
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -11,7 +12,7 @@ use weave_tests::endpoints::{
     wait_all_pings,
 };
 use weave_tests::lab::{
-    Container, Host, Lab, Link, MtuLimit, Options, Plan, Underlay, Wiring, netns,
+    Container, Host, Lab, MtuLimit, Options, Plan, SiteLink, Underlay, Wiring, netns,
 };
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
@@ -75,7 +76,7 @@ fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
             second.launch(&[&seed, &first.address().to_string()])?;
             let (near, neighbour) = (first.endpoint("c")?, second.endpoint("c")?);
 
-            let _site = lab.site(&[third], Wiring::default().link(Link::Tun).mtu(1280))?;
+            let _site = lab.site(&[third], Wiring::default().link(SiteLink::Tun).mtu(1280))?;
             for host in [first, second] {
                 host.sh(&format!(
                     "ip route add {} dev eth0 mtu 1280",
@@ -172,8 +173,8 @@ fn a_path_that_sends_icmp_errors_is_followed() {
         });
 }
 
-/// Sends an ICMP error from `forger`, which says that sleeve's packets from `victim` to `peer` must not exceed 1300 bytes.
-/// Newer kernels accept no value below 1280.
+/// Sends an ICMP error from `forger`, which says that sleeve's packets from `victim` to `peer` must
+/// not exceed 1300 bytes. Newer kernels accept no value below 1280.
 fn forge_too_big(forger: &Host, victim: Ipv4Addr, peer: Ipv4Addr) -> Result<()> {
     let mut icmp = vec![3, 4, 0, 0, 0, 0];
     icmp.extend(1300u16.to_be_bytes());

@@ -1,4 +1,5 @@
-//! Multicast reaches the hosts and containers that listen, and no others (docs/reference/traffic.md).
+//! Multicast reaches the hosts and containers that listen, and no others
+//! (docs/reference/traffic.md).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{Endpoint, attach_all, wait_all_pings};
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
-use weave_tests::packets::{self, Sender};
+use weave_tests::packets::{self, FrameSender};
 use weave_tests::process::{LIMIT, wait_for, wait_for_without_backoff};
 
 /// Groups of both families. The first has the MAC address of the link-local group 224.0.0.1.
@@ -55,7 +56,11 @@ fn wait_stream(from: &Container, group: IpAddr, listener: &UdpSocket) -> Result<
 }
 
 fn received_bytes(container: &Container) -> Result<u64> {
-    netns::counter(container.netns(), "ethwe", netns::Counter::ReceivedBytes)
+    netns::counter(
+        container.netns(),
+        "ethwe",
+        netns::DeviceCounter::ReceivedBytes,
+    )
 }
 
 /// Returns `x` if a whole burst has arrived, `-` if next to nothing has, and `?` otherwise.
@@ -67,8 +72,9 @@ fn delivery_sign(datagrams: u64) -> char {
     }
 }
 
-/// Waits until the datagrams of the first container for a group take exactly the links between successive hosts, and
-/// reach exactly the other containers, for which `links` and `containers` have an `x`.
+/// Waits until the datagrams of the first container for a group take exactly the links between
+/// successive hosts, and reach exactly the other containers, for which `links` and `containers`
+/// have an `x`.
 fn wait_spread(
     lab: &Lab,
     ends: &[Endpoint],
@@ -133,9 +139,9 @@ fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
     Ok(ends)
 }
 
-/// Follows listeners in a line of three hosts of an open cluster, whose relay sees the groups that it passes on.
-/// `reached` are the containers that get a group to which the first one on
-/// the last host listens: without BPF, all those of a host through which it passes.
+/// Follows listeners in a line of three hosts of an open cluster, whose relay sees the groups that
+/// it passes on. `reached` are the containers that get a group to which the first one on the last
+/// host listens: without BPF, all those of a host through which it passes.
 fn check_line(lab: &Lab, reached: &str) -> Result<()> {
     let ends = launch(lab)?;
     for (group, link_local) in GROUPS.into_iter().zip(LINK_LOCAL) {
@@ -150,7 +156,8 @@ fn check_line(lab: &Lab, reached: &str) -> Result<()> {
             wait_spread(lab, &ends, group, links, containers)?;
         }
 
-        // Without IGMP or MLD it would take up to a minute. The machine may be busy, so one of the two is enough.
+        // Without IGMP or MLD it would take up to a minute. The machine may be busy, so one of the
+        // two is enough.
         ensure!(
             fastest < Duration::from_secs(5),
             "the first datagram for {group} took {fastest:?}"
@@ -209,7 +216,8 @@ fn stream_without_loss(from: &Container, listener: &UdpSocket, done: &AtomicBool
     Ok(())
 }
 
-/// Kills and relaunches each daemon in turn, and checks that a listener who joins in between gets its group.
+/// Kills and relaunches each daemon in turn, and checks that a listener who joins in between gets
+/// its group.
 fn restart_each_daemon(lab: &Lab, ends: &[Endpoint]) -> Result<()> {
     for host in lab.hosts() {
         wait_spread(lab, ends, GROUPS[1], "-", "--")?;
@@ -321,7 +329,8 @@ fn no_report_suppresses_that_of_another_container() {
                      igmp type membership-report-v2 counter name c; icmpv6 type mld-listener-report counter name c; }; }";
         second.exec(&["nft", count])?.ok()?;
 
-        // Just after the start, a single report sometimes gets through. This checks only the settled state.
+        // Just after the start, a single report sometimes gets through. This checks only the
+        // settled state.
         wait_for("reports that the second container does not hear", LIMIT, || {
             second.exec(&["nft", "reset counter netdev t c"])?.ok()?;
             for group in GROUPS {
@@ -368,13 +377,14 @@ fn a_datagram_of_the_host_arrives_once() {
         });
 }
 
-/// Sends messages of IGMP and MLD to all hosts of the link. Each contains `TEXT:NUMBER;`. Returns these marks.
+/// Sends messages of IGMP and MLD to all hosts of the link. Each contains `TEXT:NUMBER;`. Returns
+/// these marks.
 fn send_group_messages(end: &Endpoint, text: &str) -> Result<BTreeSet<String>> {
     // Query, report and an unknown type; query, done and report.
     const IGMP_TYPES: [u8; 3] = [0x11, 0x22, 0x30];
     const MLD_TYPES: [u8; 3] = [130, 132, 143];
 
-    let sender = Sender::open(end.container.netns(), "ethwe")?;
+    let sender = FrameSender::open(end.container.netns(), "ethwe")?;
     let [a, b, c, d, e, f] = sender.mac;
     let link_local = Ipv6Addr::from([
         0xfe,
@@ -451,7 +461,8 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
             );
             far.container.wait_ping(near.ip)?;
 
-            // If the daemon missed the reports, it would notice new groups once a minute: too late for the second one.
+            // If the daemon missed the reports, it would notice new groups once a minute: too late
+            // for the second one.
             for group in GROUPS {
                 let (listener, start) = (join(&sandbox.container, group)?, Instant::now());
                 wait_stream(&far.container, group, &listener)?;
@@ -467,7 +478,7 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
                 taps.push((
                     end,
                     is_ordinary,
-                    Sender::open(end.container.netns(), "ethwe")?,
+                    FrameSender::open(end.container.netns(), "ethwe")?,
                     String::new(),
                 ));
             }

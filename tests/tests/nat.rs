@@ -8,7 +8,7 @@ use weave_tests::endpoints::{
     Endpoint, answered, attach_all, bulk_tcp_both_ways, check_no_loss, longest_ping_gap, ping_size,
     wait_all_pings, wait_answers,
 };
-use weave_tests::lab::{Host, Lab, Options, Place, Plan, netns};
+use weave_tests::lab::{Host, HostPlacement, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for, wait_for_without_backoff};
 use weave_tests::wiretap::{SECRET, secret_pings};
 
@@ -32,7 +32,8 @@ fn open_socket(end: &Endpoint) -> Result<UdpSocket> {
     })
 }
 
-/// Waits until a datagram with [`SECRET`] from one container arrives in another, at its address or a group's.
+/// Waits until a datagram with [`SECRET`] from one container arrives in another, at its address or
+/// a group's.
 fn wait_datagram(from: &Endpoint, to: &Endpoint, address: Ipv4Addr) -> Result<()> {
     let (sender, receiver) = (open_socket(from)?, open_socket(to)?);
     receiver.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
@@ -78,7 +79,7 @@ fn says(host: &Host, command: &[&str], part: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
-    use Place::{Bare, Filtering, NoUdp, PortChanging, Public, TwoRouters};
+    use HostPlacement::{Bare, Filtering, NoUdp, PortChanging, Public, TwoRouters};
     let places = [
         Public,
         Filtering,
@@ -138,7 +139,11 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
 #[ignore = "needs root"]
 fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
     Plan::mesh(3).test("nat-move", |lab: &Lab| {
-        let internet = lab.internet(&[Place::Public, Place::Filtering, Place::Filtering])?;
+        let internet = lab.internet(&[
+            HostPlacement::Public,
+            HostPlacement::Filtering,
+            HostPlacement::Filtering,
+        ])?;
         let [relay, left, right] = lab.hosts() else {
             unreachable!()
         };
@@ -202,7 +207,11 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
         .host_options(2, limited())
         .host_options(3, limited());
     plan.test("nat-first", |lab: &Lab| {
-        let internet = lab.internet(&[Place::Public, Place::Bare, Place::Bare])?;
+        let internet = lab.internet(&[
+            HostPlacement::Public,
+            HostPlacement::Bare,
+            HostPlacement::Bare,
+        ])?;
         let [_, left, right] = lab.hosts() else {
             unreachable!()
         };
@@ -248,10 +257,10 @@ fn hosts_on_one_lan_and_beyond_the_limit_of_connections_use_their_own_addresses(
         .host_options(3, limited())
         .test("nat-lan", |lab: &Lab| {
             lab.internet(&[
-                Place::Public,
-                Place::Filtering,
-                Place::SameLan,
-                Place::Public,
+                HostPlacement::Public,
+                HostPlacement::Filtering,
+                HostPlacement::SameLan,
+                HostPlacement::Public,
             ])?
             .launch_all(&[])?;
             let (ends, hosts) = (attach_all(lab)?, lab.hosts());
@@ -269,10 +278,10 @@ fn hosts_on_one_lan_and_beyond_the_limit_of_connections_use_their_own_addresses(
 fn another_relay_stands_in_for_one_that_hangs() {
     Plan::mesh(4).test("nat-hang", |lab: &Lab| {
         lab.internet(&[
-            Place::Public,
-            Place::PortChanging,
-            Place::PortChanging,
-            Place::Public,
+            HostPlacement::Public,
+            HostPlacement::PortChanging,
+            HostPlacement::PortChanging,
+            HostPlacement::Public,
         ])?
         .launch_all(&[])?;
         let [first, left, right, second] = lab.hosts() else {
@@ -314,12 +323,17 @@ fn another_relay_stands_in_for_one_that_hangs() {
     });
 }
 
-/// Anything that the relay had decrypted recently would still be in its memory. The cluster has host keys.
+/// Anything that the relay had decrypted recently would still be in its memory. The cluster has
+/// host keys.
 #[test]
 #[ignore = "needs root"]
 fn a_relay_never_has_the_plain_text() {
     Plan::mesh(3).test("nat-blind", |lab: &Lab| {
-        lab.internet(&[Place::Public, Place::PortChanging, Place::PortChanging])?;
+        lab.internet(&[
+            HostPlacement::Public,
+            HostPlacement::PortChanging,
+            HostPlacement::PortChanging,
+        ])?;
         let [relay, left, right] = lab.hosts() else {
             unreachable!()
         };
@@ -425,7 +439,7 @@ fn frames_go_over_tcp_while_udp_is_blocked() {
         ("nat-tcp", Plan::mesh(2)),
     ] {
         plan.test(name, |lab: &Lab| {
-            let internet = lab.internet(&[Place::Public, Place::NoUdp])?;
+            let internet = lab.internet(&[HostPlacement::Public, HostPlacement::NoUdp])?;
             let [public, hidden] = lab.hosts() else { unreachable!() };
 
             // Only port 443 leaves the site.

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use weave_tests::endpoints::Endpoint;
-use weave_tests::lab::{Host, Lab, Place, Plan};
+use weave_tests::lab::{Host, HostPlacement, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Waits until a host's topology has this many peers, and both ends of a connection over UDP.
@@ -34,7 +34,11 @@ fn check_new_name(from: &Host, to: &Host, name: &str, container: &Endpoint) -> R
 #[ignore = "needs root"]
 fn hosts_behind_nat_need_no_hub_even_after_a_reboot() {
     Plan::mesh(3).test("nat-no-hub", |lab: &Lab| {
-        let internet = lab.internet(&[Place::Public, Place::Filtering, Place::Filtering])?;
+        let internet = lab.internet(&[
+            HostPlacement::Public,
+            HostPlacement::Filtering,
+            HostPlacement::Filtering,
+        ])?;
         let [hub, left, right] = lab.hosts() else {
             unreachable!()
         };

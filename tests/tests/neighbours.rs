@@ -1,8 +1,9 @@
-//! Neighbours that share an address, and neighbours behind interfaces that look like those of containers.
+//! Neighbours that share an address, and neighbours behind interfaces that look like those of
+//! containers.
 
 use anyhow::{Result, ensure};
 use weave_tests::endpoints::{attach_all, wait_all_pings, wait_broadcast_answers};
-use weave_tests::lab::{Host, Lab, Link, Nat, Plan, Underlay, Wiring, netns};
+use weave_tests::lab::{Host, Lab, Nat, Plan, SiteLink, Underlay, Wiring, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
 const FAST: &str = "established unencrypted fastdp";
@@ -15,8 +16,8 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     (0..ends.len()).try_for_each(|from| wait_broadcast_answers(&ends, from))
 }
 
-/// Only the host to which the ports are forwarded has the fast path. The relay used to take the one with the higher name
-/// for both.
+/// Only the host to which the ports are forwarded has the fast path. The relay used to take the one
+/// with the higher name for both.
 #[test]
 #[ignore = "needs root"]
 fn hosts_behind_one_nat_address_reach_each_other_through_a_relay() {
@@ -81,7 +82,7 @@ fn wait_dropped(host: &Host, sender: &str, is_dropped: bool) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_peer_behind_a_tap_is_named_while_it_is_dropped_and_admitted_once_it_is_given() {
-    let tap = Wiring::default().link(Link::Tap);
+    let tap = Wiring::default().link(SiteLink::Tap);
     for (name, underlay, wiring) in [
         ("tap", Underlay::Ipv4, tap),
         ("tap-bridged", Underlay::Ipv6, tap.bridged()),

@@ -1,15 +1,16 @@
-//! Containers with netkit pairs, beside containers with veth pairs: `cargo xtask test --kernel 6.12 netkit`.
+//! Containers with netkit pairs, beside containers with veth pairs: `cargo xtask test --kernel 6.12
+//! netkit`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use weave_overlay::fastdp::maps::Maps;
+use weave_overlay::fastdp::maps::FastPathMaps;
 use weave_tests::endpoints::{implied_ipv6, wait_large_ping};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::netkit::{interface, wait_linked};
-use weave_tests::packets::{self, Sender};
+use weave_tests::packets::{self, FrameSender};
 use weave_tests::policy::{self, App, only_between};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::runtime::Runtime;
@@ -53,7 +54,8 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
                     .contains(&format!("{}/", client.ip))
             );
 
-            // Traffic to another host skips the queue between container and host, but not source validation.
+            // Traffic to another host skips the queue between container and host, but not source
+            // validation.
             wait_queue_skipped(first, &client, &server)?;
             for address in [server.ip, implied_ipv6(target).into()] {
                 bulk_tcp(
@@ -66,7 +68,8 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
             wait_large_ping(&client.container, target)?;
             check_source_validation(first, &client.container, &server.container, target)?;
 
-            // The BPF link is restored, outlives the daemon, and is adopted by a daemon that creates veth pairs.
+            // The BPF link is restored, outlives the daemon, and is adopted by a daemon that
+            // creates veth pairs.
             std::fs::remove_file(wait_linked(first, &client.container)?)?;
             wait_linked(first, &client.container)?;
             first.kill_daemon()?;
@@ -79,8 +82,8 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
             on_veth.wait_ping(server.ip)?;
             wait_queue_skipped(first, &client, &server)?;
 
-            // The client's egress policy is enforced. The server's policy is left out (`[..1]`), so that only the sending
-            // side can block the connection.
+            // The client's egress policy is enforced. The server's policy is left out (`[..1]`), so
+            // that only the sending side can block the connection.
             let (allowed, forbidden) = (server.listen(80)?, server.listen(81)?);
             policy::apply(first, &only_between("client", "server", 80)[..1])?;
             client.connect(&allowed)?;
@@ -119,7 +122,8 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
                 "{status}"
             );
 
-            // Without a password, containers of `attach` and of the Docker plugin both get netkit pairs.
+            // Without a password, containers of `attach` and of the Docker plugin both get netkit
+            // pairs.
             engine.weave(&["reset"])?.ok()?;
             engine.launch(&[])?;
             wait_for("the network of the plugin", LIMIT, || {
@@ -151,7 +155,8 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
                 .ok()?;
             ensure!(ports.lines().count() == 2, "{ports}");
 
-            // Weave Net cannot find the container on netkit, so its state file lists it, and the user is told.
+            // Weave Net cannot find the container on netkit, so its state file lists it, and the
+            // user is told.
             engine.docker(&["rm", "--force", "plugged"])?.ok()?;
             let prefix = host.data_dir().join("old").display().to_string();
             std::fs::write(format!("{prefix}data.db"), "")?;
@@ -167,7 +172,8 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
         });
 }
 
-/// Waits until packets reach the server without being received by the host end of the client's interface.
+/// Waits until packets reach the server without being received by the host end of the client's
+/// interface.
 fn wait_queue_skipped(host: &Host, client: &App, server: &App) -> Result<()> {
     let (_, index) = interface(&client.container)?;
     let queued = || -> Result<u64> {
@@ -186,7 +192,8 @@ fn wait_queue_skipped(host: &Host, client: &App, server: &App) -> Result<()> {
     })
 }
 
-/// Sends a packet with a forged source address: as it is, and disguised by the EtherType of an unchecked protocol.
+/// Sends a packet with a forged source address: as it is, and disguised by the EtherType of an
+/// unchecked protocol.
 fn check_source_validation(
     host: &Host,
     from: &Container,
@@ -194,12 +201,12 @@ fn check_source_validation(
     target: Ipv4Addr,
 ) -> Result<()> {
     let forged = packets::udp(Ipv4Addr::new(10, 32, 9, 9), target, 9, "forged");
-    let maps = Maps::open(host.bpf_dir())?;
+    let maps = FastPathMaps::open(host.bpf_dir())?;
     let before = maps.counters()?;
-    let sender = Sender::open(from.netns(), "ethwe")?;
+    let sender = FrameSender::open(from.netns(), "ethwe")?;
 
-    // The socket claims IPv4 for both frames. The header of the second contradicts this with 0x88b5, an EtherType for
-    // experiments, so it counts as malformed.
+    // The socket claims IPv4 for both frames. The header of the second contradicts this with
+    // 0x88b5, an EtherType for experiments, so it counts as malformed.
     sender.claim_protocol(0x0800)?;
     for ether_type in [0x0800, 0x88b5] {
         sender.send(

@@ -5,7 +5,8 @@ use weave_tests::endpoints::attach_all;
 use weave_tests::lab::{Host, Lab, Options, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// Returns three hosts of which the outer two have these options, and are connected only to the one in the middle.
+/// Returns three hosts of which the outer two have these options, and are connected only to the one
+/// in the middle.
 pub(crate) fn star(options: impl Fn() -> Options) -> Plan {
     let outer = || options().arg("--conn-limit=1");
     Plan::mesh(3)

@@ -1,5 +1,5 @@
-//! Traffic between containers on different hosts: full mesh, relayed paths, XDP, MTU, and address changes of the
-//! underlay.
+//! Traffic between containers on different hosts: full mesh, relayed paths, XDP, MTU, and address
+//! changes of the underlay.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -202,7 +202,8 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
 
-        // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
+        // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled
+        // daemon could lose them.
         for host in lab.hosts() {
             host.wait_connections(1, "established unencrypted fastdp")?;
         }
@@ -220,8 +221,8 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
             .ok()
             .context("a packet as large as the MTU was lost")?;
 
-        // The container raises its MTU above that of the overlay. Its large packets are refused if they have the DF
-        // flag, and fragmented otherwise.
+        // The container raises its MTU above that of the overlay. Its large packets are refused if
+        // they have the DF flag, and fragmented otherwise.
         netns::ip(&["-n", near.netns(), "link", "set", "ethwe", "mtu", "3000"])?;
         let refused = ping_size(near, *target, 2500, "do")?;
         ensure!(
@@ -254,7 +255,8 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
 
-            // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
+            // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled
+            // daemon could lose them.
             for host in lab.hosts() {
                 host.wait_connections(1, "established unencrypted fastdp")?;
             }

@@ -1,5 +1,5 @@
-//! The fast path with Open vSwitch (docs/reference/ovs.md). Where the kernel lacks it, these tests run in a virtual machine:
-//! `cargo xtask test --kernel 6.1 ovs`.
+//! The fast path with Open vSwitch (docs/reference/ovs.md). Where the kernel lacks it, these tests
+//! run in a virtual machine: `cargo xtask test --kernel 6.1 ovs`.
 
 use std::net::UdpSocket;
 
@@ -12,7 +12,7 @@ use weave_tests::endpoints::{
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay, netns};
-use weave_tests::packets::{self, SERVICE_TAG, Sender, TAG};
+use weave_tests::packets::{self, FrameSender, SERVICE_TAG, TAG};
 use weave_tests::policy::{self, App};
 use weave_tests::process::{LIMIT, signal, wait_for};
 use weave_tests::wiretap::{Wiretap, secret_pings};
@@ -22,7 +22,8 @@ fn explicit_ovs() -> Options {
     Options::new().arg("--datapath=ovs")
 }
 
-/// Returns options with which the system call `bpf` fails, so that the daemon falls back to Open vSwitch.
+/// Returns options with which the system call `bpf` fails, so that the daemon falls back to Open
+/// vSwitch.
 fn bpf_forbidden() -> Options {
     Options::new().without_bpf()
 }
@@ -32,7 +33,8 @@ fn has_open_vswitch(host: &Host) -> bool {
     host.sh("genl ctrl get name ovs_datapath").is_ok()
 }
 
-/// Launches all hosts, waits until each has a fast path to the next, and returns a container on each.
+/// Launches all hosts, waits until each has a fast path to the next, and returns a container on
+/// each.
 fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
     lab.launch_all(&[])?;
     let ends = attach_all(lab)?;
@@ -45,8 +47,8 @@ fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
 
 /// Waits until both hosts use `overlay` (`fastdp` or `sleeve`) for their connection to each other.
 fn wait_overlay(first: &Host, second: &Host, overlay: &str) -> Result<()> {
-    // The overlay's name alone could match the reason for a fallback, so the pattern includes the next column: the peer
-    // name, which starts with `7a:` in a lab.
+    // The overlay's name alone could match the reason for a fallback, so the pattern includes the
+    // next column: the peer name, which starts with `7a:` in a lab.
     let parts = ["established", &format!("{overlay} 7a:")];
     first.wait_connection_to(second, &parts)?;
     second.wait_connection_to(first, &parts).map(drop)
@@ -58,7 +60,8 @@ fn wait_report(
     what: &str,
     holds: impl Fn(&FastDatapath, &OpenVswitch) -> bool,
 ) -> Result<()> {
-    // This text is part of the errors "cannot write ..." and "cannot update ...", which must never have occurred.
+    // This text is part of the errors "cannot write ..." and "cannot update ...", which must never
+    // have occurred.
     let log = host.log();
     ensure!(!log.contains("the flows of Open vSwitch"), "{log}");
 
@@ -93,7 +96,8 @@ fn dpctl(host: &Host, arguments: &str) -> Result<String> {
     host.sh(&format!("{program} {arguments}"))
 }
 
-/// Runs `weave reset`, and checks that it leaves none of weave's interfaces, and no runtime file named after them.
+/// Runs `weave reset`, and checks that it leaves none of weave's interfaces, and no runtime file
+/// named after them.
 fn check_reset(host: &Host) -> Result<()> {
     host.weave(&["reset", "--force"])?.ok()?;
     let left = host.sh("ip -o link | cut -d ' ' -f 2; ls $WEAVE_RUN_DIR")?;
@@ -113,13 +117,14 @@ fn listen(end: &Endpoint) -> Result<UdpSocket> {
 /// Checks that frames with VLAN tags arrive. The receiver's kernel ignores tags with the ID 0.
 fn check_tagged(from: &Endpoint, to: &Endpoint) -> Result<()> {
     let (sender, mac) = (
-        Sender::open(from.container.netns(), "ethwe")?,
+        FrameSender::open(from.container.netns(), "ethwe")?,
         packets::mac(to.container.netns(), "ethwe")?,
     );
 
     for tags in [&[TAG][..], &[SERVICE_TAG, TAG]] {
         let (socket, packet) = (listen(to)?, packets::udp(from.ip, to.ip, 9000, "tagged"));
-        // The first frame may match no flow, so that the daemon forwards it and adds the flow for the second.
+        // The first frame may match no flow, so that the daemon forwards it and adds the flow for
+        // the second.
         for way in [
             "a tagged frame through the daemon",
             "a tagged frame through its flow",
@@ -132,8 +137,8 @@ fn check_tagged(from: &Endpoint, to: &Endpoint) -> Result<()> {
     Ok(())
 }
 
-/// Forges a VXLAN packet with the outer source address `source` and a frame from container `near` to `far`. Checks that
-/// the second host drops it, and counts it as `verdict`.
+/// Forges a VXLAN packet with the outer source address `source` and a frame from container `near`
+/// to `far`. Checks that the second host drops it, and counts it as `verdict`.
 fn check_refused(
     lab: &Lab,
     (near, far): (&Endpoint, &Endpoint),
@@ -151,7 +156,8 @@ fn check_refused(
     let (dst, src) = id("h2").zip(id("h1")).context("a peer is missing")?;
 
     let vxlan = [
-        // VXLAN header: I flag; VNI = destination and source short IDs, 12 bits each. The inner frame follows.
+        // VXLAN header: I flag; VNI = destination and source short IDs, 12 bits each. The inner
+        // frame follows.
         &(8 << 56 | u64::from(dst << 12 | src) << 8).to_be_bytes()[..],
         &packets::mac(far.container.netns(), "ethwe")?,
         &packets::mac(near.container.netns(), "ethwe")?,
@@ -161,12 +167,12 @@ fn check_refused(
 
     // `s0` is the bridge that connects the hosts.
     let (attacker, to) = (
-        Sender::open(&lab.underlay(), "s0")?,
+        FrameSender::open(&lab.underlay(), "s0")?,
         packets::mac(second.netns(), "eth0")?,
     );
 
-    // Remove the nftables and IPsec filters so that only the flows can drop the packet; freeze the daemon so that it
-    // cannot restore them.
+    // Remove the nftables and IPsec filters so that only the flows can drop the packet; freeze the
+    // daemon so that it cannot restore them.
     while_frozen(second, || {
         second.sh("nft delete table inet weave; ip xfrm policy deleteall dir in")?;
         attacker.send(to, &packets::tagged(&[], 0x0800, &forged))
@@ -197,7 +203,8 @@ fn a_launch_fails_if_the_host_lacks_the_datapath_that_it_names() {
         .options(bpf_forbidden())
         .test("ovs-lacking", |lab: &Lab| {
             let host = lab.host(1)?;
-            // The error says what the host lacks. `--datapath=ovs` is tried only on kernels without Open vSwitch.
+            // The error says what the host lacks. `--datapath=ovs` is tried only on kernels without
+            // Open vSwitch.
             let no_ovs =
                 (!has_open_vswitch(host)).then_some(("--datapath=ovs", "modprobe openvswitch"));
             for (flag, advice) in no_ovs.into_iter().chain([("--datapath=bpf", "CAP_BPF")]) {
@@ -225,16 +232,19 @@ fn a_host_without_bpf_uses_open_vswitch() {
             let (ends, first) = (launch(lab)?, lab.host(1)?);
             let (near, far) = first_and_last(&ends)?;
 
-            // The status names the back end, and warns that source validation and network policy are missing.
+            // The status names the back end, and warns that source validation and network policy
+            // are missing.
             let status = first.weave(&["status"])?.ok()?;
             ensure!(
                 status.contains("Datapath: Open vSwitch") && status.contains(UNCHECKED),
                 "{status}"
             );
 
-            // Traffic passes, and most packets match a flow in the kernel instead of going through the daemon.
+            // Traffic passes, and most packets match a flow in the kernel instead of going through
+            // the daemon.
             bulk_tcp_both_ways(near, far, 200_000)?;
-            // After a late heartbeat, the TCP stream may have used sleeve. Continuous pings ensure that flows are used.
+            // After a late heartbeat, the TCP stream may have used sleeve. Continuous pings ensure
+            // that flows are used.
             let _pings = near.container.spawn(&["ping", "-n", &far.ip.to_string()])?;
             wait_report(first, "packets in flows", |fast, ovs| {
                 fast.counters["bridge_out"] > 0 && ovs.hit > ovs.missed
@@ -271,7 +281,8 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
             wait_broadcast_answers(&ends, 2)
         };
 
-        // While VXLAN is blocked on the first hop, the middle host relays between sleeve and the fast path.
+        // While VXLAN is blocked on the first hop, the middle host relays between sleeve and the
+        // fast path.
         let block = lab.block_vxlan(first, middle)?;
         wait_overlay(first, middle, "sleeve")?;
         check().context("with sleeve")?;
@@ -286,7 +297,8 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
         first.weave(&["expose"])?.ok()?;
         first.ping_as_nobody(far.ip)?;
 
-        // A packet above the overlay MTU of 1416 is fragmented, or refused by ICMP if it has the DF flag (`do`).
+        // A packet above the overlay MTU of 1416 is fragmented, or refused by ICMP if it has the DF
+        // flag (`do`).
         near.container
             .exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?
             .ok()?;
@@ -304,8 +316,8 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
             })?;
         }
 
-        // The flows carry the same traffic without daemons. All daemons are frozen before the first is killed, so that
-        // none changes its flows because a peer has died.
+        // The flows carry the same traffic without daemons. All daemons are frozen before the first
+        // is killed, so that none changes its flows because a peer has died.
         let daemons: Vec<i32> = lab.hosts().iter().flat_map(Host::daemon_pids).collect();
         for number in [libc::SIGSTOP, libc::SIGKILL] {
             daemons.iter().for_each(|pid| signal(*pid, number));
@@ -326,7 +338,8 @@ fn a_broadcast_arrives_once_in_a_triangle() {
             wait_overlay(lab.host(1)?, lab.host(3)?, "fastdp")?;
             let sockets = ends.iter().map(listen).collect::<Result<Vec<_>>>()?;
 
-            // The containers take turns to broadcast a number. A duplicate would be read in place of the next number.
+            // The containers take turns to broadcast a number. A duplicate would be read in place
+            // of the next number.
             for number in 0..12 {
                 let sender = &sockets[usize::from(number) % sockets.len()];
                 sender.set_broadcast(true)?;
@@ -357,7 +370,8 @@ fn flows_outlive_the_daemon_and_are_repaired() {
             let ends = launch(lab)?;
             let ((near, far), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
 
-            // No ping is lost while the daemon is killed and restarted. The new daemon adopts the existing flows.
+            // No ping is lost while the daemon is killed and restarted. The new daemon adopts the
+            // existing flows.
             let pings = secret_pings(&near.container, far.ip)?;
             wait_answers(&pings, 5)?;
             first.kill_daemon()?;
@@ -368,14 +382,16 @@ fn flows_outlive_the_daemon_and_are_repaired() {
             check_no_loss(pings)?;
             ensure!(first.log().contains("flows of an earlier daemon"));
 
-            // The standard tool can list the flows, among them the one that tunnels to the second host.
+            // The standard tool can list the flows, among them the one that tunnels to the second
+            // host.
             let flows = dpctl(first, "dump-flows")?;
             ensure!(
                 flows.contains(&format!("dst={},ttl=64,flags(df|key)", second.address())),
                 "{flows}"
             );
 
-            // The daemon deletes a flow that another program has added. Port 77 and the EtherType are arbitrary.
+            // The daemon deletes a flow that another program has added. Port 77 and the EtherType
+            // are arbitrary.
             dpctl(
                 first,
                 "add-flow weave-ovs 'in_port(77),eth(),eth_type(0x1234)' 0",
@@ -385,10 +401,11 @@ fn flows_outlive_the_daemon_and_are_repaired() {
             })?;
             ensure!(!dpctl(first, "dump-flows")?.contains("in_port(77)"));
 
-            // The daemon notices an overflow of its netlink socket, and restores deleted flows. Without flows, all
-            // frames queue up for the frozen daemon. 0x88b5 is an EtherType for experiments.
+            // The daemon notices an overflow of its netlink socket, and restores deleted flows.
+            // Without flows, all frames queue up for the frozen daemon. 0x88b5 is an EtherType for
+            // experiments.
             let (sender, frame) = (
-                Sender::open(near.container.netns(), "ethwe")?,
+                FrameSender::open(near.container.netns(), "ethwe")?,
                 packets::tagged(&[], 0x88b5, &[0; 1300]),
             );
 
@@ -442,8 +459,8 @@ fn flows_outlive_the_daemon_and_are_repaired() {
         });
 }
 
-/// The first host has BPF and replaces its keys every few seconds; the second has no BPF. All packets between them are
-/// captured, and examined at the end.
+/// The first host has BPF and replaces its keys every few seconds; the second has no BPF. All
+/// packets between them are captured, and examined at the end.
 #[test]
 #[ignore = "needs root, Open vSwitch, ESP"]
 fn traffic_is_encrypted_and_never_in_clear() {
@@ -454,7 +471,8 @@ fn traffic_is_encrypted_and_never_in_clear() {
             .dual_stack()
             .underlay(underlay)
             .options(bpf_forbidden().password(password));
-        // Over IPv6, the first host forwards with BPF, so that its tunnel has a slot and that of its peer has none.
+        // Over IPv6, the first host forwards with BPF, so that its tunnel has a slot and that of
+        // its peer has none.
         let options = if matches!(underlay, Underlay::Ipv4) {
             explicit_ovs()
         } else {
@@ -466,7 +484,8 @@ fn traffic_is_encrypted_and_never_in_clear() {
                 let (tap, ends) = (Wiretap::start(lab, first)?, launch(lab)?);
                 let (near, far) = first_and_last(&ends)?;
 
-                // No ping is lost while keys are replaced, or while a daemon is killed and restarted.
+                // No ping is lost while keys are replaced, or while a daemon is killed and
+                // restarted.
                 let pings = secret_pings(&near.container, far.ip)?;
                 bulk_tcp_both_ways(near, far, 200_000)?;
                 // 1,000 pings take 20 s, which is long enough for the first keys to be deleted.
@@ -477,24 +496,28 @@ fn traffic_is_encrypted_and_never_in_clear() {
                 wait_overlay(first, second, "fastdp")?;
                 check_no_loss(pings)?;
 
-                // Pings run in both directions from here on, so that any leak appears in the capture.
+                // Pings run in both directions from here on, so that any leak appears in the
+                // capture.
                 let pings = [
                     secret_pings(&near.container, far.ip)?,
                     secret_pings(&far.container, near.ip)?,
                 ];
 
-                // Unencrypted VXLAN is dropped even if it has a peer's address. The test can forge only IPv4 packets.
+                // Unencrypted VXLAN is dropped even if it has a peer's address. The test can forge
+                // only IPv4 packets.
                 if let Ok(neighbour) = first.ipv4() {
                     check_refused(lab, (near, far), neighbour.octets(), "drop_unencrypted")?;
                 }
 
-                // Without IPsec policies, traffic stops instead of leaving unencrypted, until the daemon restores them.
-                // Only the host with BPF also withstands the loss of its nftables table (docs/reference/ovs.md).
+                // Without IPsec policies, traffic stops instead of leaving unencrypted, until the
+                // daemon restores them. Only the host with BPF also withstands the loss of its
+                // nftables table (docs/reference/ovs.md).
                 for (host, damage) in [
                     (first, "nft flush ruleset; ip xfrm policy flush"),
                     (second, "ip xfrm policy flush"),
                 ] {
-                    // The daemon must first restore its table, which `check_refused` may have deleted.
+                    // The daemon must first restore its table, which `check_refused` may have
+                    // deleted.
                     wait_for("the firewall rules", LIMIT, || {
                         host.sh("nft list table inet weave").map(Some)
                     })?;
@@ -515,7 +538,8 @@ fn traffic_is_encrypted_and_never_in_clear() {
     }
 }
 
-/// Both hosts forward with Open vSwitch and permit BPF, which source validation and network policy need.
+/// Both hosts forward with Open vSwitch and permit BPF, which source validation and network policy
+/// need.
 #[test]
 #[ignore = "needs root, Open vSwitch"]
 fn source_validation_mac_moves_and_policy_work() {
@@ -529,13 +553,14 @@ fn source_validation_mac_moves_and_policy_work() {
 
         // A container's packet with a source address that is not its own is dropped.
         let forged = packets::udp([10, 33, 0, 9].into(), far.ip, 9000, "forged");
-        Sender::open(near.container.netns(), "ethwe")?.send([0xff; 6], &packets::tagged(&[], 0x0800, &forged))?;
+        FrameSender::open(near.container.netns(), "ethwe")?.send([0xff; 6], &packets::tagged(&[], 0x0800, &forged))?;
         wait_counted(first, "drop_spoofed_ip")?;
 
         // VXLAN from an underlay address that belongs to no peer is dropped.
         check_refused(lab, (near, far), [172, 30, 0, 99], "drop_unknown_sender")?;
 
-        // The flows follow a MAC address that moves to the second host and back, like a migrating virtual machine.
+        // The flows follow a MAC address that moves to the second host and back, like a migrating
+        // virtual machine.
         let guest = first.container("guest")?;
         let plug = format!("ip link add guest up master weave type veth peer name eth0 netns {}", guest.netns());
         let set_up = "ip link set eth0 address 02:00:00:00:00:77 up; ip address add 10.33.0.7/12 dev eth0";
@@ -547,7 +572,8 @@ fn source_validation_mac_moves_and_policy_work() {
             host.sh("ip link delete guest")?;
         }
 
-        // A policy that admits only `client` stays in force when the server's host changes its back end.
+        // A policy that admits only `client` stays in force when the server's host changes its back
+        // end.
         let (client, server) = (App::attach(first, "client")?, App::attach(second, "server")?);
         near.container.wait_ping(server.ip)?;
         let from = serde_json::json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "client"}}}]}]});

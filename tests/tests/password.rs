@@ -28,7 +28,8 @@ fn wait_status(host: &Host, code: i32, expected: &[&str]) -> Result<()> {
     })
 }
 
-/// Three peers change the password one after another, while a container pings containers on the other two hosts.
+/// Three peers change the password one after another, while a container pings containers on the
+/// other two hosts.
 #[test]
 #[ignore = "needs root"]
 fn a_password_change_loses_no_packets() {
@@ -59,7 +60,8 @@ fn a_password_change_loses_no_packets() {
         let to_second = pings(1)?;
         wait_status(first, 0, &["No password change"])?;
 
-        // After the first peer has changed, it names the peers that have not, and refuses to finish the change.
+        // After the first peer has changed, it names the peers that have not, and refuses to finish
+        // the change.
         let reported = change(first)?;
         ensure!(
             reported.contains("(h2)") && reported.contains("(h3)"),
@@ -73,7 +75,8 @@ fn a_password_change_loses_no_packets() {
         );
         change(second)?;
 
-        // A peer that restarts with the old password during the change is still accepted, and shown in the status.
+        // A peer that restarts with the old password during the change is still accepted, and shown
+        // in the status.
         third.weave(&["stop"])?.ok()?;
         third.launch(&[&first.address().to_string()])?;
         for host in [first, second] {
@@ -85,7 +88,8 @@ fn a_password_change_loses_no_packets() {
         ensure!(summary.contains("Password: being changed"), "{summary}");
         change(third)?;
 
-        // Once all peers have the new password, each can finish the change. The connections stay encrypted.
+        // Once all peers have the new password, each can finish the change. The connections stay
+        // encrypted.
         let to_third = pings(2)?;
         for host in lab.hosts() {
             wait_status(host, 0, &["all its neighbours have the new password"])?;
@@ -146,7 +150,8 @@ fn a_stranger_receives_nothing_encrypted() {
                 stream.write_all(&[&hello, message].concat())?;
                 stream.read_exact(&mut vec![0; hello.len()])?;
 
-                // The stream stays open until the daemon has answered: closing it may cause a reset.
+                // The stream stays open until the daemon has answered: closing it may cause a
+                // reset.
                 let mut received = vec![0; answer.len()];
                 stream.read_exact(&mut received)?;
                 let _may_be_reset = stream.shutdown(Shutdown::Write);

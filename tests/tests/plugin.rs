@@ -1,5 +1,5 @@
-//! Docker network plugins (cli.md 8.6): networks across hosts, DNS names, subnets and addresses, and Docker's behaviour
-//! while the daemon does not run.
+//! Docker network plugins (cli.md 8.6): networks across hosts, DNS names, subnets and addresses,
+//! and Docker's behaviour while the daemon does not run.
 
 use std::net::{Ipv4Addr, UdpSocket};
 
@@ -33,7 +33,8 @@ fn wait_resolved(host: &Host, name: &str, addresses: &[Ipv4Addr]) -> Result<()> 
     })
 }
 
-/// Launches a daemon beside each engine. All join the first, and IPAM expects as many peers as there are engines.
+/// Launches a daemon beside each engine. All join the first, and IPAM expects as many peers as
+/// there are engines.
 fn launch(engines: &[&Engine], args: &[&str]) -> Result<()> {
     let majority = format!("--ipalloc-init=consensus={}", engines.len());
     let first = engines
@@ -68,7 +69,8 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             "{status}"
         );
 
-        // Containers on different hosts reach each other, and resolve by host name, container name and alias.
+        // Containers on different hosts reach each other, and resolve by host name, container name
+        // and alias.
         let id = engine1.run_with(
             "box",
             &[
@@ -108,12 +110,13 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             Ok((set == "5000\n").then_some(()))
         })?;
 
-        // `doctor` would report a bridge port without BPF programs. The plugin's ports are named `vethwl…`.
+        // `doctor` would report a bridge port without BPF programs. The plugin's ports are named
+        // `vethwl…`.
         let doctor = engine1.weave(&["doctor"])?.findings()?;
         ensure!(!doctor.contains("vethwl"), "{doctor}");
 
-        // `stop` does not affect attached containers. It keeps the network as long as containers use it, and prints
-        // their IDs for scripts and their names for people.
+        // `stop` does not affect attached containers. It keeps the network as long as containers
+        // use it, and prints their IDs for scripts and their names for people.
         let stopped = engine1.weave(&["stop"])?;
         let short = id.get(..12).context("docker run printed no ID")?;
         let output = format!("{}{}", stopped.stdout, stopped.stderr);
@@ -122,7 +125,8 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             "stop printed {output:?}"
         );
 
-        // The next daemon restores the DNS name and the address (/12 is the default range) of the running container.
+        // The next daemon restores the DNS name and the address (/12 is the default range) of the
+        // running container.
         engine1.launch(&[&engine2.host().address().to_string()])?;
         wait_resolved(lab.host(2)?, "first", &[first])?;
         let listed = engine1.weave(&["ps"])?.ok()?;
@@ -323,7 +327,8 @@ const STANDBY: &str = "$(cat $WEAVE_RUN_DIR/weave-standby.pid)";
 const FOUND: u8 = 0;
 const SERVFAIL: u8 = 2;
 
-/// Resolver in a container that uses one socket for all queries, as nginx does. It never repeats a query.
+/// Resolver in a container that uses one socket for all queries, as nginx does. It never repeats a
+/// query.
 struct KeptResolver(UdpSocket);
 
 impl KeptResolver {
@@ -522,7 +527,8 @@ fn docker_does_not_block_while_no_daemon_runs() {
     });
 }
 
-/// Counts the entries of a process's directory in /proc. The process ID is valid only in Docker's PID namespace.
+/// Counts the entries of a process's directory in /proc. The process ID is valid only in Docker's
+/// PID namespace.
 fn count_in_proc(engine: &Engine, pid: &str, directory: &str) -> Result<usize> {
     let mut list = engine.command("ls")?;
     list.arg(format!("/proc/{}/{directory}", pid.trim()));
@@ -530,7 +536,8 @@ fn count_in_proc(engine: &Engine, pid: &str, directory: &str) -> Result<usize> {
     Ok(listed.lines().count())
 }
 
-/// The daemon answers DNS queries inside each container's network namespace, but needs no thread for each container.
+/// The daemon answers DNS queries inside each container's network namespace, but needs no thread
+/// for each container.
 #[test]
 #[ignore = "needs root"]
 fn the_number_of_threads_does_not_grow_with_containers() {
@@ -555,14 +562,16 @@ fn the_number_of_threads_does_not_grow_with_containers() {
             engine.wait_ping(name, "first.weave.local")?;
         }
 
-        // The margin of 10 allows for threads that briefly work in a container's namespace or wait for a file.
+        // The margin of 10 allows for threads that briefly work in a container's namespace or wait
+        // for a file.
         wait_for("threads to end", LIMIT, || {
             let now = count_in_proc(&engine, &pid, "task")?;
             ensure!(now < threads + 10, "{now} threads, {threads} before");
             Ok(Some(()))
         })?;
 
-        // Each container costs a UDP socket, a TCP socket and the redirection of its queries, each with one copy.
+        // Each container costs a UDP socket, a TCP socket and the redirection of its queries, each
+        // with one copy.
         wait_for("file descriptors to be closed", LIMIT, || {
             let now = count_in_proc(&engine, &pid, "fd")?;
             ensure!(
@@ -572,7 +581,8 @@ fn the_number_of_threads_does_not_grow_with_containers() {
             Ok(Some(()))
         })?;
 
-        // The DNS servers in containers are logged at debug level only, so the log does not grow with their number.
+        // The DNS servers in containers are logged at debug level only, so the log does not grow
+        // with their number.
         let log = engine.host().log();
         ensure!(
             log.matches("Listening for DNS queries").count() <= 3,

@@ -1,5 +1,5 @@
-//! Packages for Docker, built from the files on this machine: the managed plugin in a swarm of two hosts (cli.md 8.6:
-//! 850_plugin_v2_cross_hosts_2), and the container image.
+//! Packages for Docker, built from the files on this machine: the managed plugin in a swarm of two
+//! hosts (cli.md 8.6: 850_plugin_v2_cross_hosts_2), and the container image.
 
 use std::path::Path;
 use std::time::Duration;
@@ -77,7 +77,8 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         // The managed plugin learns from Docker which hosts are in the swarm.
         lab.host(2)?.wait_connections(1, "established")?;
 
-        // A global service runs one container on each host, and these reach each other over the plugin's network.
+        // A global service runs one container on each host, and these reach each other over the
+        // plugin's network.
         first.docker(&[
             "network",
             "create",
@@ -108,7 +109,8 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
     });
 }
 
-/// Creates the managed plugin `weave:test` from `plugin_dir`, configures it for the engine's host and enables it.
+/// Creates the managed plugin `weave:test` from `plugin_dir`, configures it for the engine's host
+/// and enables it.
 fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
     let host = engine.host();
     // The Docker client compresses the plugin on a single core.

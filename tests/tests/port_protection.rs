@@ -1,5 +1,5 @@
-//! Protection of the ports for peers, and of services that listen on 127.0.0.1, against containers, local users and
-//! other hosts.
+//! Protection of the ports for peers, and of services that listen on 127.0.0.1, against containers,
+//! local users and other hosts.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
@@ -15,13 +15,14 @@ const PORTS: [u16; 2] = [6783, 6784];
 const OPEN: u16 = 9999;
 /// Time limit for connections that must not succeed.
 const BLOCKED_LIMIT: Duration = Duration::from_millis(500);
-/// Firewall rules of a host that translates the source addresses of all networks behind it to its own.
+/// Firewall rules of a host that translates the source addresses of all networks behind it to its
+/// own.
 const NAT: &str =
     "table inet foreign { chain c { type nat hook postrouting priority 100; policy accept;
     oifname \"eth0\" masquerade; }; }";
 
 /// Servers on another host that show which packets and connections arrive there.
-struct Receiver {
+struct PortListeners {
     /// UDP sockets on the ports for peers, which must receive nothing.
     closed: Vec<UdpSocket>,
     /// UDP socket on the unprotected port.
@@ -29,7 +30,7 @@ struct Receiver {
     _listeners: Vec<TcpListener>,
 }
 
-impl Receiver {
+impl PortListeners {
     fn new(host: &Host) -> Result<Self> {
         netns::inside(host.netns(), || {
             let udp =
@@ -50,8 +51,8 @@ impl Receiver {
         })
     }
 
-    /// Checks that `sender` can send packets and open connections to the unprotected port of `target`, but not to those
-    /// for peers. `run` executes a shell script where the sender runs.
+    /// Checks that `sender` can send packets and open connections to the unprotected port of
+    /// `target`, but not to those for peers. `run` executes a shell script where the sender runs.
     fn check_blocked(
         &self,
         sender: &str,
@@ -59,7 +60,8 @@ impl Receiver {
         run: &dyn Fn(&str) -> Result<bool>,
     ) -> Result<()> {
         let [mesh, vxlan] = PORTS;
-        // The unprotected port comes last: once its packet has arrived, the other two would have arrived as well.
+        // The unprotected port comes last: once its packet has arrived, the other two would have
+        // arrived as well.
         let script =
             format!("for p in {mesh} {vxlan} {OPEN}; do echo x >/dev/udp/{target}/$p; done; true");
         ensure!(run(&script)?, "{sender} cannot send");
@@ -91,7 +93,8 @@ impl Receiver {
     }
 }
 
-/// Returns a shell command that succeeds if a TCP connection is established within `limit` (with bash's `/dev/tcp`).
+/// Returns a shell command that succeeds if a TCP connection is established within `limit` (with
+/// bash's `/dev/tcp`).
 fn connect(target: &str, port: u16, limit: Duration) -> String {
     format!(
         "timeout {} bash -c '</dev/tcp/{target}/{port}'",
@@ -106,8 +109,9 @@ fn ip(netns: &str, args: &str) -> Result<()> {
     netns::ip(&all).map(drop)
 }
 
-/// Creates a container whose default gateway is the host. `device` is the host's end of the veth pair, connected to
-/// `bridge` if given. `subnet` is the first three octets of a /24, in which the host is `.1` and the container `.2`.
+/// Creates a container whose default gateway is the host. `device` is the host's end of the veth
+/// pair, connected to `bridge` if given. `subnet` is the first three octets of a /24, in which the
+/// host is `.1` and the container `.2`.
 fn container_behind(
     host: &Host,
     device: &str,
@@ -135,7 +139,8 @@ fn container_behind(
     Ok(container)
 }
 
-/// The first host masquerades forwarded packets, so without protection they would appear to come from the peer itself.
+/// The first host masquerades forwarded packets, so without protection they would appear to come
+/// from the peer itself.
 #[test]
 #[ignore = "needs root"]
 fn containers_and_users_cannot_use_the_ports_for_peers() {
@@ -148,7 +153,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
     plan.test("fence", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         host.launch(&[])?;
-        let receiver = Receiver::new(other)?;
+        let receiver = PortListeners::new(other)?;
         host.enable_forwarding()?;
         host.exec(&["nft", NAT])?.ok()?;
 
@@ -160,7 +165,8 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ip(bridged.netns(), "address add fd17::2/64 dev eth0 nodad")?;
         ip(bridged.netns(), "route add default via fd17::1")?;
 
-        // Wait for the rules for the new network card, or their installation would reset the counters for `doctor`.
+        // Wait for the rules for the new network card, or their installation would reset the
+        // counters for `doctor`.
         wait_for("eth9 in the daemon's rules", LIMIT, || {
             let rules = host
                 .exec(&["nft", "list", "table", "inet", "weave"])?
@@ -168,8 +174,8 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
             Ok(rules.contains("\"eth9\"").then_some(()))
         })?;
 
-        // No forwarded packet reaches the other host's ports for peers. Containers cannot reach their own host's
-        // either.
+        // No forwarded packet reaches the other host's ports for peers. Containers cannot reach
+        // their own host's either.
         let target = other.address().to_string();
         let (own, gateway) = (host.address().to_string(), "172.17.0.1".to_owned());
         for (container, sender) in [
@@ -244,7 +250,8 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
         .test("behind", |lab: &Lab| {
             let (host, machine) = (lab.host(1)?, lab.host(2)?);
 
-            // Move the first host's link into a bridge, so that the second host looks like a virtual machine on it.
+            // Move the first host's link into a bridge, so that the second host looks like a
+            // virtual machine on it.
             for args in [
                 "link add virbr0 type bridge".to_owned(),
                 "link set eth0 down".to_owned(),
@@ -278,7 +285,8 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
                 "the virtual machine connects without --peers-behind"
             );
 
-            // With its address in `--peers-behind`, it becomes a peer and containers reach each other.
+            // With its address in `--peers-behind`, it becomes a peer and containers reach each
+            // other.
             host.weave(&["stop"])?.ok()?;
             let allowed = format!("{}/{bits}", machine.address());
             host.launch(&["--peers-behind", &allowed])?;
@@ -303,7 +311,8 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
 /// Makes the host send packets for 127.0.0.1 to another host.
 fn route_loopback_to(host: &Host, to: Ipv4Addr) -> Result<()> {
     accept_remote_loopback(host)?;
-    // The `local` table normally comes first (preference 0). Move it behind a rule that routes 127.0.0.1 to `to`.
+    // The `local` table normally comes first (preference 0). Move it behind a rule that routes
+    // 127.0.0.1 to `to`.
     for args in [
         "address del 127.0.0.1/8 dev lo".to_owned(),
         "rule add pref 1 to 127.0.0.1 lookup 99".to_owned(),
@@ -340,7 +349,8 @@ fn status(host: &Host) -> Result<String> {
     })
 }
 
-/// The host has `route_localnet` enabled, and a neighbour routes its packets for 127.0.0.1 to that host.
+/// The host has `route_localnet` enabled, and a neighbour routes its packets for 127.0.0.1 to that
+/// host.
 #[test]
 #[ignore = "needs root"]
 fn services_on_127_0_0_1_are_protected_against_other_hosts() {
@@ -355,7 +365,8 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
         accept_remote_loopback(host)?;
         route_loopback_to(attacker, host.ipv4()?)?;
 
-        // Without `nft` in its PATH, the daemon has no firewall rules and must itself refuse requests from other hosts.
+        // Without `nft` in its PATH, the daemon has no firewall rules and must itself refuse
+        // requests from other hosts.
         let mut command = host.command("weave-ctl")?;
         command
             .env("PATH", "/nowhere")
@@ -380,7 +391,8 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
             "{doctor}"
         );
 
-        // With nftables, the packets are dropped before they reach the daemon, and the rule's counter shows it.
+        // With nftables, the packets are dropped before they reach the daemon, and the rule's
+        // counter shows it.
         host.weave(&["stop"])?.ok()?;
         host.launch(&["--resume"])?;
         ensure!(

@@ -1,4 +1,5 @@
-//! Compose projects side by side on hosts with Docker: their names, and the addresses of recreated containers.
+//! Compose projects side by side on hosts with Docker: their names, and the addresses of recreated
+//! containers.
 
 use std::net::Ipv4Addr;
 
@@ -172,7 +173,8 @@ fn wait_address(engine: &Engine<'_>, name: &str) -> Result<Ipv4Addr> {
     })
 }
 
-/// Starts a container that joins the network by `method`, and returns its address. `more` has further options.
+/// Starts a container that joins the network by `method`, and returns its address. `more` has
+/// further options.
 fn start(engine: &Engine<'_>, method: &str, name: &str, more: &str) -> Result<Ipv4Addr> {
     let run = format!("run -d --name {name} --hostname {name}.weave.local {more}");
     let script = match method {
@@ -229,7 +231,8 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
 
         for (method, old) in methods.into_iter().zip(&old).rev() {
             let new = start(&engine, method, method, "")?;
-            // Docker may not show in time whom the plugin's address is for. The old one is then a further address.
+            // Docker may not show in time whom the plugin's address is for. The old one is then a
+            // further address.
             ensure!(
                 new == *old || matches!(method, "plugin" | "connect"),
                 "{method}: {new} instead of {old}"

@@ -9,12 +9,12 @@ use anyhow::{Context, Result, ensure};
 use weave_tests::certificates::Certificates;
 use weave_tests::engine::{Engine, GATEWAY, directory};
 use weave_tests::lab::{Lab, Plan};
-use weave_tests::process::{self, Background, LIMIT, wait_for};
-use weave_tests::proxied::{INTERFACE, SLEEP, World, raw_with_input};
+use weave_tests::process::{self, BackgroundProcess, LIMIT, wait_for};
+use weave_tests::proxied::{INTERFACE, ProxiedEngine, SLEEP, raw_with_input};
 
-/// Checks that status, report, `env` and `config` show the proxy's address, and that its socket has the same
-/// permissions as Docker's.
-fn check_addresses(world: &World<'_>) -> Result<()> {
+/// Checks that status, report, `env` and `config` show the proxy's address, and that its socket has
+/// the same permissions as Docker's.
+fn check_addresses(world: &ProxiedEngine<'_>) -> Result<()> {
     let engine = &world.engine;
     let address = format!("unix://{}", world.socket().display());
     let status = engine.weave(&["status"])?.ok()?;
@@ -47,9 +47,9 @@ fn check_addresses(world: &World<'_>) -> Result<()> {
     world.docker(&["version"])?.ok().map(drop)
 }
 
-/// Checks that containers are attached before their command starts, and that `docker inspect` shows address and MAC
-/// address.
-fn check_attached(world: &World<'_>) -> Result<()> {
+/// Checks that containers are attached before their command starts, and that `docker inspect` shows
+/// address and MAC address.
+fn check_attached(world: &ProxiedEngine<'_>) -> Result<()> {
     let shown = world.run(&[], &INTERFACE)?;
     ensure!(shown.contains(" inet 10.3"), "{shown}");
 
@@ -76,7 +76,8 @@ fn check_attached(world: &World<'_>) -> Result<()> {
         "{shown}"
     );
 
-    // The proxy adds one read-only mount, `/w`. It contains `/w/w`, which waits until the container is attached.
+    // The proxy adds one read-only mount, `/w`. It contains `/w/w`, which waits until the container
+    // is attached.
     let volumes = ["--detach", "--name", "mounts", "-v", "/a", "-v", "/b"];
     world
         .docker(&[&["run"], &volumes[..], &SLEEP].concat())?
@@ -104,7 +105,7 @@ fn check_attached(world: &World<'_>) -> Result<()> {
 }
 
 /// Checks entry points and commands from requests and images, and the texts of errors.
-fn check_commands(world: &World<'_>) -> Result<()> {
+fn check_commands(world: &ProxiedEngine<'_>) -> Result<()> {
     let message = world.docker(&["create", "box"])?.fails_with(1)?;
     ensure!(
         message == "Error response from daemon: No command specified\n",
@@ -129,7 +130,8 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         "{message}"
     );
 
-    // `docker build` works through the proxy, and requests override the image's entry point and command as usual.
+    // `docker build` works through the proxy, and requests override the image's entry point and
+    // command as usual.
     let context = world.files()?.join("context");
     fs::create_dir_all(&context)?;
     fs::write(context.join("large"), "x".repeat(300_000))?;
@@ -151,7 +153,8 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         ensure!(got == printed, "{args:?}: {got}");
     }
 
-    // A container from a committed image starts the same command, and the waiting program is inserted only once.
+    // A container from a committed image starts the same command, and the waiting program is
+    // inserted only once.
     world.docker(&["create", "--name", "first", "both"])?.ok()?;
     world.docker(&["commit", "first", "again"])?.ok()?;
     ensure!(world.docker(&["run", "--rm", "again"])?.ok()? == "entry cmd\n");
@@ -160,8 +163,8 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         .ok()?;
     ensure!(world.inspect("second", "{{.Config.Entrypoint}}")? == "[/w/w busybox echo entry]");
 
-    // A request without an API version is intercepted too, and its integers are kept exactly. A 64-bit floating-point
-    // number cannot represent 9007199254740993 (2^53 + 1).
+    // A request without an API version is intercepted too, and its integers are kept exactly. A
+    // 64-bit floating-point number cannot represent 9007199254740993 (2^53 + 1).
     let (status, body) = world.post(
         "/containers/create?name=raw",
         r#"{"Image":"both","HostConfig":{"Memory":67108865,"Unknown":9007199254740993}}"#,
@@ -181,16 +184,17 @@ fn check_commands(world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks which containers are attached, and with which addresses, depending on network mode and `WEAVE_CIDR`.
-fn check_attach_options(world: &World<'_>) -> Result<()> {
+/// Checks which containers are attached, and with which addresses, depending on network mode and
+/// `WEAVE_CIDR`.
+fn check_attach_options(world: &ProxiedEngine<'_>) -> Result<()> {
     // This command succeeds only if the container has no interface `ethwe`.
     let none = ["busybox", "sh", "-c", "! ip link show ethwe 2>/dev/null"];
     world.run(&["--network", "host"], &none)?;
     world.run(&["--env", "WEAVE_CIDR=none"], &none)?;
     world.run(&["--network", "container:c1"], &INTERFACE)?;
 
-    // `WEAVE_CIDR` lists addresses and subnets; an empty value selects the default subnet. `expected` has the beginning
-    // of each address.
+    // `WEAVE_CIDR` lists addresses and subnets; an empty value selects the default subnet.
+    // `expected` has the beginning of each address.
     for (name, network, cidr, expected) in [
         ("w1", "none", "10.48.9.1/24", &["10.48.9.1/24"][..]),
         (
@@ -236,7 +240,7 @@ fn check_attach_options(world: &World<'_>) -> Result<()> {
 }
 
 /// Checks host names, DNS names and name servers of containers.
-fn check_names(world: &World<'_>) -> Result<()> {
+fn check_names(world: &ProxiedEngine<'_>) -> Result<()> {
     // The host name comes from the container's name or label, and WeaveDNS resolves it.
     world.run_detached("ant", &["--add-host", "old:10.0.0.8"])?;
     world.run_detached("bee", &["--label", "hostname=labelled"])?;
@@ -280,9 +284,9 @@ fn check_names(world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `attach` changes the name servers of a running container only with `--with-dns`, and that this remains
-/// so after a restart.
-fn check_name_servers_after_attach(world: &World<'_>) -> Result<()> {
+/// Checks that `attach` changes the name servers of a running container only with `--with-dns`, and
+/// that this remains so after a restart.
+fn check_name_servers_after_attach(world: &ProxiedEngine<'_>) -> Result<()> {
     let ours = format!("nameserver {GATEWAY}\n");
     // `--no-multicast-route` stands for any option that is unrelated to DNS.
     for (option, expects_weave_dns) in [("--no-multicast-route", false), ("--with-dns", true)] {
@@ -307,8 +311,9 @@ fn check_name_servers_after_attach(world: &World<'_>) -> Result<()> {
 }
 
 /// Checks requests with streams: interactive commands, large files, events and logs.
-fn check_streams(world: &World<'_>) -> Result<()> {
-    // The end of the input must reach `cat` without closing the connection, on which the output follows.
+fn check_streams(world: &ProxiedEngine<'_>) -> Result<()> {
+    // The end of the input must reach `cat` without closing the connection, on which the output
+    // follows.
     let input = "0123456789abcdef".repeat(20_000);
     let exec = [
         "exec",
@@ -355,7 +360,8 @@ fn check_streams(world: &World<'_>) -> Result<()> {
          Content-Length: 28\r\n\r\n{{\"Detach\":false,\"Tty\":false}}hello"
         ),
     )?;
-    // The response must be a raw stream, not "chunked" or "Chunked". Docker's frame header ends with the length, 5.
+    // The response must be a raw stream, not "chunked" or "Chunked". Docker's frame header ends
+    // with the length, 5.
     let head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\n";
     ensure!(
         answer.starts_with(head) && !answer.contains("hunked") && answer.ends_with("\u{5}hello"),
@@ -370,7 +376,8 @@ fn check_streams(world: &World<'_>) -> Result<()> {
     let logs = world.docker(&["logs", "much"])?.ok()?;
     ensure!(logs.ends_with("\n60000\n") && logs.lines().count() == 60_000);
 
-    // Large archives pass in both directions: `save`, `load` and `cp`. The file `large` is from `check_commands`.
+    // Large archives pass in both directions: `save`, `load` and `cp`. The file `large` is from
+    // `check_commands`.
     let files = world.files()?;
     let (saved, copied) = (files.join("saved.tar"), files.join("copied"));
     world
@@ -394,7 +401,8 @@ fn check_streams(world: &World<'_>) -> Result<()> {
     );
 
     // Endless streams must be passed on without delay.
-    let events = Background::start(&mut world.command(&["events", "--filter", "event=create"])?)?;
+    let events =
+        BackgroundProcess::start(&mut world.command(&["events", "--filter", "event=create"])?)?;
     wait_for("an event", LIMIT, || {
         world.run(
             &["--network", "none", "--env", "WEAVE_CIDR=none"],
@@ -403,8 +411,9 @@ fn check_streams(world: &World<'_>) -> Result<()> {
         Ok(events.printed()?.contains("container create").then_some(()))
     })?;
 
-    // `logs --follow` shows each line at once. The container prints its second line only when `/go` exists.
-    // It keeps running afterwards: its end would kill `touch`, and could make Docker 20.10 drop the last line.
+    // `logs --follow` shows each line at once. The container prints its second line only when `/go`
+    // exists. It keeps running afterwards: its end would kill `touch`, and could make Docker 20.10
+    // drop the last line.
     let script =
         "echo ready; while [ ! -e /go ]; do busybox usleep 20000; done; echo gone; sleep 100000";
     let ticker = [
@@ -412,7 +421,7 @@ fn check_streams(world: &World<'_>) -> Result<()> {
     ];
     world.docker(&ticker)?.ok()?;
 
-    let logs = Background::start(&mut world.command(&["logs", "--follow", "ticker"])?)?;
+    let logs = BackgroundProcess::start(&mut world.command(&["logs", "--follow", "ticker"])?)?;
     wait_for("the first line", LIMIT, || {
         Ok((logs.printed()? == "ready\n").then_some(()))
     })?;
@@ -433,15 +442,16 @@ fn check_streams(world: &World<'_>) -> Result<()> {
 }
 
 /// Creates a container with API version 1.21.
-fn create_with_old_api(world: &World<'_>, name: &str) -> Result<()> {
+fn create_with_old_api(world: &ProxiedEngine<'_>, name: &str) -> Result<()> {
     let body = r#"{"Image":"box","Cmd":["sleep","100000"]}"#;
     let (status, text) = world.post(&format!("/v1.21/containers/create?name={name}"), body)?;
     ensure!(status == 201, "{status} {text}");
     Ok(())
 }
 
-/// Checks host configurations in requests that start a container, as in old versions of the Docker API.
-fn check_old_start_requests(world: &World<'_>) -> Result<()> {
+/// Checks host configurations in requests that start a container, as in old versions of the Docker
+/// API.
+fn check_old_start_requests(world: &ProxiedEngine<'_>) -> Result<()> {
     let oldest = world
         .docker(&["version", "--format", "{{.Server.MinAPIVersion}}"])?
         .ok()?;
@@ -451,7 +461,8 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
         return Ok(());
     }
 
-    // A container is attached unless the request selects the network of the host or of another container.
+    // A container is attached unless the request selects the network of the host or of another
+    // container.
     for (name, body, attached) in [
         ("old-empty", "", true),
         ("old-null", "null", true),
@@ -486,7 +497,7 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
 }
 
 /// Checks TLS over TCP, a symbolic link to the socket, and all options that switch features off.
-fn check_other_options(world: &World<'_>) -> Result<()> {
+fn check_other_options(world: &ProxiedEngine<'_>) -> Result<()> {
     let tls = Certificates::make(world.engine.host(), &world.files()?.join("tls"))?;
     let link = world.files()?.join("link.sock");
     let link_option = format!("-H=unix://{}", link.display());
@@ -547,8 +558,8 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
     ];
     docker(true, &plain)?.ok()?;
 
-    // A container with `WEAVE_CIDR` is attached, but gets no multicast route, no rewritten hosts file (marked "created
-    // by Weave"), no WeaveDNS and no host name from its container name.
+    // A container with `WEAVE_CIDR` is attached, but gets no multicast route, no rewritten hosts
+    // file (marked "created by Weave"), no WeaveDNS and no host name from its container name.
     let script =
         "ip -o -4 address show dev ethwe; ip route; busybox cat /etc/hosts /etc/resolv.conf";
     let asked = [
@@ -577,8 +588,8 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
     ])?;
     through.ok()?;
 
-    // `w3` (from `check_attach_options`) was created when the proxy still added a multicast route. It must not wait for
-    // this route now.
+    // `w3` (from `check_attach_options`) was created when the proxy still added a multicast route.
+    // It must not wait for this route now.
     world.engine.docker(&["stop", "--time", "0", "w3"])?.ok()?;
     docker(true, &["start", "w3"])?.ok()?;
     let routes = docker(true, &["exec", "w3", "ip", "route"])?.ok()?;
@@ -597,7 +608,7 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
 }
 
 /// Checks that a launch with these arguments fails with `text`, and leaves no socket.
-fn launch_fails(world: &World<'_>, args: &[&str], text: &str) -> Result<()> {
+fn launch_fails(world: &ProxiedEngine<'_>, args: &[&str], text: &str) -> Result<()> {
     let message = world
         .engine
         .weave(&[&["launch"], args].concat())?
@@ -608,7 +619,7 @@ fn launch_fails(world: &World<'_>, args: &[&str], text: &str) -> Result<()> {
 }
 
 /// Checks the errors that prevent the proxy from starting.
-fn check_refusals(world: &World<'_>) -> Result<()> {
+fn check_refusals(world: &ProxiedEngine<'_>) -> Result<()> {
     launch_fails(
         world,
         &["-H", "foo://bar"],
@@ -642,12 +653,13 @@ fn check_refusals(world: &World<'_>) -> Result<()> {
     )
 }
 
-/// Runs all checks on one Docker engine. Their order matters: later ones use containers and files of earlier ones.
+/// Runs all checks on one Docker engine. Their order matters: later ones use containers and files
+/// of earlier ones.
 #[test]
 #[ignore = "needs root"]
 fn containers_can_be_created_through_the_proxy() {
     Plan::members(1).test("proxy", |lab: &Lab| {
-        let world = World::start(lab.host(1)?)?;
+        let world = ProxiedEngine::start(lab.host(1)?)?;
         ensure!(
             world.engine.weave(&["env"])?.stdout.is_empty(),
             "env printed something although no daemon runs"
@@ -700,7 +712,8 @@ fn the_proxy_starts_after_docker() {
         };
         through(&["version"])?.ok()?;
 
-        // The proxy reports an error while Docker is stopped, and works again after Docker's next start.
+        // The proxy reports an error while Docker is stopped, and works again after Docker's next
+        // start.
         engine.stop_dockerd()?;
         let message = through(&["version"])?.fails_with(1)?;
         ensure!(message.contains("Could not connect to target"), "{message}");
@@ -712,7 +725,8 @@ fn the_proxy_starts_after_docker() {
     });
 }
 
-/// Docker accepts only connections over TCP with TLS, configured by `DOCKER_HOST` and related variables.
+/// Docker accepts only connections over TCP with TLS, configured by `DOCKER_HOST` and related
+/// variables.
 #[test]
 #[ignore = "needs root"]
 fn the_proxy_connects_to_docker_with_tls() {
@@ -723,12 +737,13 @@ fn the_proxy_connects_to_docker_with_tls() {
         let engine = Engine::start_with_tls(host, "127.0.0.1:2376", &tls)?;
         let listen = format!("-H=unix://{}", host.run_dir().join("weave.sock").display());
 
-        let world = World { engine };
+        let world = ProxiedEngine { engine };
         world.engine.launch(&[&listen])?;
         let shown = world.run(&["--network", "none"], &INTERFACE)?;
         ensure!(shown.contains(" inet 10.3"), "{shown}");
 
-        // The commands and the daemon's subscription to Docker's events use the same connection settings.
+        // The commands and the daemon's subscription to Docker's events use the same connection
+        // settings.
         world.engine.run("plain", "none")?;
         let address = world.engine.attach("plain")?;
         world

@@ -1,16 +1,16 @@
-//! Tests of the commands and host names of containers created through the Docker API proxy, compared with plain
-//! Docker (cli.md 8.5: tests 615, 620, 655, 680).
+//! Tests of the commands and host names of containers created through the Docker API proxy,
+//! compared with plain Docker (cli.md 8.5: tests 615, 620, 655, 680).
 
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, LIMIT, wait_for};
-use weave_tests::proxied::{INTERFACE, World, raw};
+use weave_tests::proxied::{INTERFACE, ProxiedEngine, raw};
 
-/// Script that creates images whose program prints its arguments: `nothing` without ENTRYPOINT and CMD, `e` with
-/// ENTRYPOINT, `c` with CMD, `ec` with both. The user of the image `user` is not root. `$1` is a directory for temporary
-/// files.
+/// Script that creates images whose program prints its arguments: `nothing` without ENTRYPOINT and
+/// CMD, `e` with ENTRYPOINT, `c` with CMD, `ec` with both. The user of the image `user` is not
+/// root. `$1` is a directory for temporary files.
 const IMAGES: &str = r#"
 cd "$1" && cp -r image shown && mkdir -p shown/etc && echo app:x:4711:4711::/:/bin/sh > shown/etc/passwd &&
 printf '%s\n' '#!/bin/sh' 'echo "<$0>" "$@"' > shown/bin/show && chmod +x shown/bin/show &&
@@ -44,12 +44,13 @@ fn lower_case_error(text: &str) -> String {
     text.replace("No command", "no command")
 }
 
-/// Checks that containers run the same command as with plain Docker, for all combinations of entry points and commands
-/// in images and requests.
-fn check_entry_points_and_commands(world: &World<'_>) -> Result<()> {
+/// Checks that containers run the same command as with plain Docker, for all combinations of entry
+/// points and commands in images and requests.
+fn check_entry_points_and_commands(world: &ProxiedEngine<'_>) -> Result<()> {
     let directory = world.files()?.display().to_string();
     let direct = run_combinations(world.engine.host().command("sh")?, &directory)?;
-    // Make sure that the script works at all. The line has exit status, image, empty option and command, and output.
+    // Make sure that the script works at all. The line has exit status, image, empty option and
+    // command, and output.
     ensure!(
         direct
             .lines()
@@ -68,7 +69,7 @@ fn check_entry_points_and_commands(world: &World<'_>) -> Result<()> {
 }
 
 /// Checks that the hosts file is written even if the image's user is not root.
-fn check_hosts_file_without_root(world: &World<'_>) -> Result<()> {
+fn check_hosts_file_without_root(world: &ProxiedEngine<'_>) -> Result<()> {
     let script = "busybox id -u; busybox hostname -i; ";
     let all = [
         "run",
@@ -118,7 +119,7 @@ fn decode_chunked(answer: &str) -> Result<(String, usize)> {
 }
 
 /// Checks chunks of more than 64 KiB, in responses from Docker and in requests from clients.
-fn check_large_chunks(world: &World<'_>) -> Result<()> {
+fn check_large_chunks(world: &ProxiedEngine<'_>) -> Result<()> {
     let label = format!("--label=large={}", "x".repeat(100_000));
     world
         .docker(&["create", "--name", "large", &label, "nothing", "show"])?
@@ -165,16 +166,17 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks the host names that containers get from their names and labels, for several options of the proxy.
-fn check_host_names(world: &World<'_>) -> Result<()> {
+/// Checks the host names that containers get from their names and labels, for several options of
+/// the proxy.
+fn check_host_names(world: &ProxiedEngine<'_>) -> Result<()> {
     let (pattern, replacement) = (
         "--hostname-match=^aws-[0-9]+-(.*)$",
         "--hostname-replacement=my-app-$1",
     );
     let label = "--hostname-from-label=name";
 
-    // Each case is a container name, the value of its label `name` (empty counts as missing) and the expected host
-    // name.
+    // Each case is a container name, the value of its label `name` (empty counts as missing) and
+    // the expected host name.
     for (options, cases) in [
         (
             &[pattern][..],
@@ -230,7 +232,7 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
 #[ignore = "needs root"]
 fn containers_run_the_same_commands_as_without_the_proxy() {
     Plan::mesh(1).test("proxycommands", |lab: &Lab| {
-        let world = World::start(lab.host(1)?)?;
+        let world = ProxiedEngine::start(lab.host(1)?)?;
         let directory = world.files()?.display().to_string();
         world
             .engine

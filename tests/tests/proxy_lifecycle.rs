@@ -1,5 +1,6 @@
-//! Containers created through the proxy over time (control.md 4.7; cli.md 8.5: 640): short-lived, restarted, paused,
-//! removed before they are attached, or changed while the daemon does not respond.
+//! Containers created through the proxy over time (control.md 4.7; cli.md 8.5: 640): short-lived,
+//! restarted, paused, removed before they are attached, or changed while the daemon does not
+//! respond.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::Shutdown;
@@ -10,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::lab::{Lab, Plan};
-use weave_tests::process::{self, Background, LIMIT, signal, wait_for};
-use weave_tests::proxied::World;
+use weave_tests::process::{self, BackgroundProcess, LIMIT, signal, wait_for};
+use weave_tests::proxied::ProxiedEngine;
 
 /// Time limit that exceeds the 30 s for which addresses of stopped containers are kept.
 const RELEASE_LIMIT: Duration = Duration::from_secs(120);
@@ -23,8 +24,9 @@ const KEPT_SUBNET: &str = "WEAVE_CIDR=net:10.32.202.0/28";
 const OTHER_SUBNET: &str = "WEAVE_CIDR=net:10.32.201.0/28";
 
 /// Checks that fifty short-lived containers can share a subnet of 14 addresses.
-fn check_short_lived_containers(world: &World<'_>) -> Result<()> {
-    // Run 50 containers, five at a time. The script prints a line for each one without an address of the subnet.
+fn check_short_lived_containers(world: &ProxiedEngine<'_>) -> Result<()> {
+    // Run 50 containers, five at a time. The script prints a line for each one without an address
+    // of the subnet.
     let script = r#"
         one() {
             docker run --rm -e "$1" box ip -4 -o address show dev ethwe 2>&1 | grep -q " 10[.]32[.]200[.]" ||
@@ -48,7 +50,7 @@ fn check_short_lived_containers(world: &World<'_>) -> Result<()> {
 }
 
 /// Waits until the address in `cidr` answers a ping from a container.
-fn wait_reaches(world: &World<'_>, from: &str, cidr: &str) -> Result<()> {
+fn wait_reaches(world: &ProxiedEngine<'_>, from: &str, cidr: &str) -> Result<()> {
     let address = cidr
         .split('/')
         .next()
@@ -56,9 +58,9 @@ fn wait_reaches(world: &World<'_>, from: &str, cidr: &str) -> Result<()> {
     world.engine.wait_ping(from, address)
 }
 
-/// Checks that a container keeps its address when its process is killed from outside Docker and its restart policy
-/// applies.
-fn check_restart_policy(world: &World<'_>) -> Result<()> {
+/// Checks that a container keeps its address when its process is killed from outside Docker and its
+/// restart policy applies.
+fn check_restart_policy(world: &ProxiedEngine<'_>) -> Result<()> {
     world.run_detached("always", &["--restart", "always", "--env", OTHER_SUBNET])?;
     let (cidr, killed) = (
         world.cidr("always")?,
@@ -82,7 +84,7 @@ fn check_restart_policy(world: &World<'_>) -> Result<()> {
 }
 
 /// Checks that a paused container keeps its address while the daemon is killed and started again.
-fn check_paused_containers(world: &World<'_>) -> Result<()> {
+fn check_paused_containers(world: &ProxiedEngine<'_>) -> Result<()> {
     for name in ["sleeper", "killed"] {
         world.run_detached(name, &["--env", OTHER_SUBNET])?;
         world.docker(&["pause", name])?.ok()?;
@@ -106,15 +108,17 @@ fn check_paused_containers(world: &World<'_>) -> Result<()> {
     wait_reaches(world, "witness", &cidr)?;
     wait_reaches(world, "sleeper", &world.cidr("witness")?)?;
 
-    // `check_owners` later verifies that the address of a container that was killed while paused is released.
+    // `check_owners` later verifies that the address of a container that was killed while paused is
+    // released.
     world.docker(&["kill", "killed"])?.ok().map(drop)
 }
 
-/// Checks that the daemon catches up after it was frozen (SIGSTOP) while containers were started, killed and removed
-/// without the proxy: all that still run must be attached.
-fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
+/// Checks that the daemon catches up after it was frozen (SIGSTOP) while containers were started,
+/// killed and removed without the proxy: all that still run must be attached.
+fn check_changes_during_a_pause(world: &ProxiedEngine<'_>) -> Result<()> {
     let host = world.engine.host();
-    // The mount and the entry point `/w/w` make a container look as if it had been created through the proxy.
+    // The mount and the entry point `/w/w` make a container look as if it had been created through
+    // the proxy.
     let wait = format!("{}:/w:ro", host.data_dir().join("wait/w").display());
     for n in 0..6 {
         world.run_detached(&format!("old{n}"), &["--network", "none"])?;
@@ -124,7 +128,8 @@ fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
     let daemons = host.daemon_pids();
     daemons.iter().for_each(|pid| signal(*pid, libc::SIGSTOP));
 
-    // Only old0 to old3 (restarted) and newa0 to newa9 survive this script. The others are killed or removed.
+    // Only old0 to old3 (restarted) and newa0 to newa9 survive this script. The others are killed
+    // or removed.
     let script = r#"
         for n in 0 1 2 3; do docker restart --time 0 old$n & done; docker rm --force old4; docker kill old5
         wait
@@ -151,7 +156,7 @@ fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
 }
 
 /// Checks that exactly the running containers own addresses.
-fn check_owners(world: &World<'_>) -> Result<()> {
+fn check_owners(world: &ProxiedEngine<'_>) -> Result<()> {
     let listed = world
         .engine
         .docker(&["ps", "--quiet", "--no-trunc"])?
@@ -181,12 +186,13 @@ fn check_owners(world: &World<'_>) -> Result<()> {
     )
 }
 
-/// Runs the checks above on one engine. `witness` runs throughout, for pings; `kept` stays stopped until the end.
+/// Runs the checks above on one engine. `witness` runs throughout, for pings; `kept` stays stopped
+/// until the end.
 #[test]
 #[ignore = "needs root"]
 fn addresses_follow_the_life_of_containers() {
     Plan::members(1).test("proxylife", |lab: &Lab| {
-        let world = World::start(lab.host(1)?)?;
+        let world = ProxiedEngine::start(lab.host(1)?)?;
         world.launch(&[])?;
         world.run_detached("witness", &["--env", OTHER_SUBNET])?;
         world.run_detached("kept", &["--env", KEPT_SUBNET])?;
@@ -216,9 +222,9 @@ fn addresses_follow_the_life_of_containers() {
 }
 
 /// Starts a container that cannot be attached yet, because no address can be allocated.
-fn start_waiting(world: &World<'_>, name: &str) -> Result<Background> {
+fn start_waiting(world: &ProxiedEngine<'_>, name: &str) -> Result<BackgroundProcess> {
     let args = ["run", "--detach", "--name", name, "box", "sleep", "100000"];
-    let client = Background::start(&mut world.command(&args)?)?;
+    let client = BackgroundProcess::start(&mut world.command(&args)?)?;
 
     wait_for("the container to wait", LIMIT, || {
         let format = ["inspect", "--format", "{{.State.Running}}", name];
@@ -237,7 +243,7 @@ fn start_waiting(world: &World<'_>, name: &str) -> Result<Background> {
 }
 
 /// Waits until no container is attached and no address is allocated.
-fn wait_nothing_left(world: &World<'_>) -> Result<()> {
+fn wait_nothing_left(world: &ProxiedEngine<'_>) -> Result<()> {
     wait_for("all containers and addresses to be released", LIMIT, || {
         let (ps, owned) = (world.engine.weave(&["ps"])?.ok()?, world.engine.owned()?);
         let ipam = world.engine.weave(&["status", "ipam"])?.ok()?;
@@ -251,14 +257,15 @@ fn wait_nothing_left(world: &World<'_>) -> Result<()> {
     })
 }
 
-/// Containers are removed or killed before they have an address. The client's request must be answered, and nothing may
-/// remain.
+/// Containers are removed or killed before they have an address. The client's request must be
+/// answered, and nothing may remain.
 #[test]
 #[ignore = "needs root"]
 fn containers_may_end_before_they_are_attached() {
     Plan::mesh(1).without_keys().test("proxywait", |lab: &Lab| {
-        let world = World::start(lab.host(1)?)?;
-        // In an open cluster, a single peer never reaches a consensus of three, so no address can be allocated.
+        let world = ProxiedEngine::start(lab.host(1)?)?;
+        // In an open cluster, a single peer never reaches a consensus of three, so no address can
+        // be allocated.
         world.launch(&["--ipalloc-init=consensus=3"])?;
         for how in [&["rm", "--force"][..], &["kill"]] {
             let name = how.concat();
@@ -271,7 +278,8 @@ fn containers_may_end_before_they_are_attached() {
     });
 }
 
-/// Relays one connection to Docker, and removes `start` from the events that the client subscribes to.
+/// Relays one connection to Docker, and removes `start` from the events that the client subscribes
+/// to.
 fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Result<()> {
     let mut to_docker = UnixStream::connect(docker)?;
     let (mut from_docker, mut from_client) =
@@ -294,12 +302,13 @@ fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Resu
     to_docker.shutdown(Shutdown::Write)
 }
 
-/// Docker can drop events under load without closing the stream. A relay between the daemon and Docker simulates this.
+/// Docker can drop events under load without closing the stream. A relay between the daemon and
+/// Docker simulates this.
 #[test]
 #[ignore = "needs root"]
 fn containers_are_attached_if_docker_loses_their_start_event() {
     Plan::mesh(1).test("proxylost", |lab: &Lab| {
-        let world = World::start(lab.host(1)?)?;
+        let world = ProxiedEngine::start(lab.host(1)?)?;
         let (relay, docker) = (
             world.files()?.join("relay.sock"),
             world.files()?.join("docker.sock"),
@@ -315,8 +324,8 @@ fn containers_are_attached_if_docker_loses_their_start_event() {
         world.launch(&[&format!("--docker-api=unix://{}", relay.display())])?;
         let has_logged = |text| world.engine.host().log().contains(text);
 
-        // Start the container only after the daemon has listed the running ones, or it would be found without any
-        // event.
+        // Start the container only after the daemon has listed the running ones, or it would be
+        // found without any event.
         wait_for("the subscription to events", LIMIT, || {
             Ok(has_logged("running containers of Docker count=0").then_some(()))
         })?;

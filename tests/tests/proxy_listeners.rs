@@ -1,5 +1,5 @@
-//! Tests of the Docker API proxy's listen addresses, and of the environment variables that direct clients to it
-//! (cli.md 4.5, and 8.5: tests 650, 690).
+//! Tests of the Docker API proxy's listen addresses, and of the environment variables that direct
+//! clients to it (cli.md 4.5, and 8.5: tests 650, 690).
 
 use std::net::TcpListener;
 use std::os::fd::AsFd;
@@ -9,11 +9,11 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Host, Lab, Plan, netns};
-use weave_tests::process::{self, Background, LIMIT, wait_for};
-use weave_tests::proxied::{INTERFACE, World};
+use weave_tests::process::{self, BackgroundProcess, LIMIT, wait_for};
+use weave_tests::proxied::{INTERFACE, ProxiedEngine};
 
-/// Script that sets `DOCKER_HOST` to the proxy, uses it, and restores the original value. It evaluates `env` twice,
-/// because the second time must not overwrite the saved `ORIG_DOCKER_HOST`.
+/// Script that sets `DOCKER_HOST` to the proxy, uses it, and restores the original value. It
+/// evaluates `env` twice, because the second time must not overwrite the saved `ORIG_DOCKER_HOST`.
 const SHELL: &str = r#"
 set -e
 eval "$(weave-ctl env)"
@@ -26,7 +26,7 @@ echo "back at $DOCKER_HOST"
 "#;
 
 /// Checks that commands of `weave` which query Docker also work with the proxy in `DOCKER_HOST`.
-fn check_commands_through_proxy(world: &World<'_>) -> Result<()> {
+fn check_commands_through_proxy(world: &ProxiedEngine<'_>) -> Result<()> {
     world.run_detached("c1", &["--network", "none"])?;
     let weave = world.engine.host().binary().display().to_string();
     let proxy = format!("unix://{}", world.socket().display());
@@ -52,9 +52,9 @@ fn check_commands_through_proxy(world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `weave env` selects the first of several listen addresses, and that `weave env --restore` restores the
-/// original value.
-fn check_environment(world: &World<'_>) -> Result<()> {
+/// Checks that `weave env` selects the first of several listen addresses, and that `weave env
+/// --restore` restores the original value.
+fn check_environment(world: &ProxiedEngine<'_>) -> Result<()> {
     let docker = format!("unix://{}", world.files()?.join("docker.sock").display());
     let socket = format!("unix://{}", world.socket().display());
     let restore = world.engine.weave(&["env", "--restore"])?.fails_with(1)?;
@@ -92,18 +92,19 @@ fn check_environment(world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Listening sockets that a service manager would pass to the daemon, under the names `local` (Unix) and `remote`
-/// (TCP).
-struct Sockets {
+/// Listening sockets that a service manager would pass to the daemon, under the names `local`
+/// (Unix) and `remote` (TCP).
+struct InheritedSockets {
     unix: UnixListener,
     tcp: TcpListener,
 }
 
-impl Sockets {
+impl InheritedSockets {
     /// Returns a command that starts the daemon with both sockets, as a service manager does.
     fn daemon_command(&self, engine: &Engine<'_>, options: &[&str]) -> Result<Command> {
         let mut command = engine.command("sh")?;
-        // Socket activation (sd_listen_fds(3)): `LISTEN_PID` must be the daemon's process ID, which `exec` keeps.
+        // Socket activation (sd_listen_fds(3)): `LISTEN_PID` must be the daemon's process ID, which
+        // `exec` keeps.
         let script = r#"export LISTEN_PID=$$ LISTEN_FDS=2 LISTEN_FDNAMES=local:remote
             exec "$0" launch --foreground --plugin=false --name "$@""#;
         command.args(["-c", script, &engine.host().binary().display().to_string()]);
@@ -137,17 +138,17 @@ fn check_attaches(host: &Host, address: &str) -> Result<()> {
 }
 
 /// Checks that sockets are selected by name, and that the daemon does not remove them.
-fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
+fn check_inherited_sockets(world: &ProxiedEngine<'_>) -> Result<()> {
     let (engine, host) = (&world.engine, world.engine.host());
     let path = world.files()?.join("local.sock");
-    let sockets = Sockets {
+    let sockets = InheritedSockets {
         unix: UnixListener::bind(&path)?,
         tcp: netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:4243")?))?,
     };
     let (local, remote) = (format!("unix://{}", path.display()), "tcp://127.0.0.1:4243");
 
-    let start = |options: &[&str], shown: &str| -> Result<Background> {
-        let daemon = Background::start(&mut sockets.daemon_command(engine, options)?)?;
+    let start = |options: &[&str], shown: &str| -> Result<BackgroundProcess> {
+        let daemon = BackgroundProcess::start(&mut sockets.daemon_command(engine, options)?)?;
         let shown = format!("Service: proxy\n        Address: {shown}\n");
         wait_for(&shown, LIMIT, || {
             let status = engine.weave(&["status"])?.ok()?;
@@ -195,7 +196,7 @@ fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
 #[ignore = "needs root"]
 fn clients_use_the_proxy_through_env_and_sockets() {
     Plan::mesh(1).test("proxyenv", |lab: &Lab| {
-        let world = World::start(lab.host(1)?)?;
+        let world = ProxiedEngine::start(lab.host(1)?)?;
         world.launch(&[])?;
         check_commands_through_proxy(&world)?;
         world.stop()?;
@@ -210,7 +211,7 @@ fn clients_use_the_proxy_through_env_and_sockets() {
 fn the_proxy_listens_on_tcp_if_docker_does() {
     Plan::mesh(1).test("proxytcp", |lab: &Lab| {
         let host = lab.host(1)?;
-        let world = World {
+        let world = ProxiedEngine {
             engine: Engine::start_with_tcp(host, "127.0.0.1:2375")?,
         };
         let (engine, socket) = (&world.engine, world.socket());
@@ -219,7 +220,8 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
             |address: &str, args: &[&str]| host.exec(&[&["docker", "-H", address], args].concat());
         let run = [&["run", "--rm", "--network", "none", "box"], &INTERFACE[..]].concat();
 
-        // Each case has the options, the address in `status` and the address in `env`. The default port is 12375.
+        // Each case has the options, the address in `status` and the address in `env`. The default
+        // port is 12375.
         for (options, shown, reached) in [
             (&[][..], "tcp://127.0.0.1:12375", "tcp://127.0.0.1:12375"),
             (

@@ -1,5 +1,5 @@
-//! Short reachability test: random configurations, compared with a reference model. `cargo xtask soak --only
-//! reachability` runs the long version.
+//! Short reachability test: random configurations, compared with a reference model. `cargo xtask
+//! soak --only reachability` runs the long version.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -9,15 +9,15 @@ use weave_tests::reachability::Feature::{
     self, Cni, Docker0, Export, Import, Member, Migrated, NoFastPath, Password, PluginBesideExpose,
     Policy, Route, Sandbox, ScopeBlocks, ScopeRefuses, TrustedFastPath,
 };
-use weave_tests::reachability::{self, Summary};
+use weave_tests::reachability::{self, ReachabilitySummary};
 
 /// A seed, and the features for which it was chosen.
-struct Case {
+struct ChosenSeed {
     seed: u64,
     features: &'static [Feature],
 }
 
-const MEMBER: Case = Case {
+const MEMBER: ChosenSeed = ChosenSeed {
     seed: 1796,
     features: &[
         Member,
@@ -30,24 +30,25 @@ const MEMBER: Case = Case {
         Export,
     ],
 };
-const SCOPED_MEMBER: Case = Case {
+const SCOPED_MEMBER: ChosenSeed = ChosenSeed {
     seed: 791,
     features: &[ScopeBlocks, ScopeRefuses, Cni, Export, Import],
 };
-const PASSWORD: Case = Case {
+const PASSWORD: ChosenSeed = ChosenSeed {
     seed: 1030,
     features: &[Password, Migrated, NoFastPath, Cni, Docker0, Policy, Route],
 };
 
 fn run(seed: u64) {
-    let mut summary = Summary::default();
+    let mut summary = ReachabilitySummary::default();
     let name = format!("reach{seed}");
     reachability::plan().test(&name, |lab| reachability::run(lab, seed, &mut summary));
     // `eprintln!` cannot be used, because the test harness hides its output.
     let _ignored = writeln!(std::io::stderr(), "seed {seed}: {summary}");
 }
 
-/// The environment variable `WEAVE_REACHABILITY_SEEDS` gives this test other seeds, separated by commas.
+/// The environment variable `WEAVE_REACHABILITY_SEEDS` gives this test other seeds, separated by
+/// commas.
 #[test]
 #[ignore = "needs root"]
 fn a_member_with_dockers_plugin_and_expose_follows_the_model() -> Result<()> {
@@ -76,7 +77,7 @@ mod tests {
 
     #[test]
     fn the_seeds_draw_what_they_were_chosen_for() -> Result<()> {
-        for Case { seed, features } in [MEMBER, SCOPED_MEMBER, PASSWORD] {
+        for ChosenSeed { seed, features } in [MEMBER, SCOPED_MEMBER, PASSWORD] {
             let wanted: BTreeSet<_> = features.iter().copied().collect();
             let drawn = reachability::coverage(seed)?;
             let missing: Vec<_> = wanted.difference(&drawn).collect();

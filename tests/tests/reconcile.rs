@@ -1,5 +1,5 @@
-//! The daemon repairs interfaces, addresses, routes, firewall rules and BPF pins that other programs have changed or
-//! deleted.
+//! The daemon repairs interfaces, addresses, routes, firewall rules and BPF pins that other
+//! programs have changed or deleted.
 
 use std::net::Ipv4Addr;
 
@@ -20,7 +20,8 @@ fn is_weave_interface(quoted_name: &str) -> bool {
         .any(|start| quoted_name.starts_with(start))
 }
 
-/// Returns everything on the host that belongs to weave, without numbers that change when a device is created again.
+/// Returns everything on the host that belongs to weave, without numbers that change when a device
+/// is created again.
 fn host_state(host: &Host) -> Result<Vec<String>> {
     let links: Value = serde_json::from_str(&host.exec(&["ip", "-j", "link"])?.ok()?)?;
     let mut all: Vec<String> = links
@@ -62,22 +63,23 @@ fn host_state(host: &Host) -> Result<Vec<String>> {
     Ok(all)
 }
 
-/// Host under test with its original state, a container on it, and the address of a container on another host.
-struct Pair<'a> {
+/// Host under test with its original state, a container on it, and the address of a container on
+/// another host.
+struct RepairScenario<'a> {
     host: &'a Host,
     container: Container,
     remote_address: Ipv4Addr,
     before: Vec<String>,
 }
 
-impl Pair<'_> {
+impl RepairScenario<'_> {
     fn sh(&self, script: &str) -> Result<()> {
         let output = self.host.exec(&["sh", "-ec", script])?;
         output.ok().map(drop).with_context(|| script.to_owned())
     }
 
-    /// Waits until the host has its original state, and pings the other host's container. The neighbour table is
-    /// flushed first, so that the address has to be resolved again.
+    /// Waits until the host has its original state, and pings the other host's container. The
+    /// neighbour table is flushed first, so that the address has to be resolved again.
     fn wait_repaired(&self, after: &str) -> Result<()> {
         wait_for(
             &format!("the original state of the host after: {after}"),
@@ -118,8 +120,8 @@ fn the_daemon_repairs_changes_of_the_host() {
         container.wait_ping(remote_address)?;
         host.wait_connections(1, "established unencrypted fastdp")?;
 
-        // A pin `underlay-` shows that the kernel has BPF links. A new port gets its links after `attach` returns, so
-        // wait for them before recording the state.
+        // A pin `underlay-` shows that the kernel has BPF links. A new port gets its links after
+        // `attach` returns, so wait for them before recording the state.
         if host_state(host)?.iter().any(|line| line == "pin underlay-") {
             wait_linked(host, &container)?;
         }
@@ -130,7 +132,7 @@ fn the_daemon_repairs_changes_of_the_host() {
         let port = format!("vethwepl{}", port.context("the container has no port on the bridge")?);
         // `rm` fails if the daemon restores a pin meanwhile.
         let remove_pins = format!("until rm -r {}; do :; done", host.bpf_dir().display());
-        let pair = Pair {
+        let pair = RepairScenario {
             host,
             container,
             remote_address,
@@ -165,8 +167,8 @@ fn the_daemon_repairs_changes_of_the_host() {
         let status = host.weave(&["status"])?.ok()?;
         ensure!(status.contains("Service: upkeep") && status.contains("bridge "), "{status}");
 
-        // If the underlay MTU changes while the bridge is missing, the bridge returns as it was. This once crashed the
-        // daemon.
+        // If the underlay MTU changes while the bridge is missing, the bridge returns as it was.
+        // This once crashed the daemon.
         pair.sh("ip link del weave; ip link set eth0 mtu 1400")?;
         pair.wait_repaired("a change of the MTU")?;
         pair.sh("ip link set eth0 mtu 1500")?;

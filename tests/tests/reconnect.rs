@@ -1,4 +1,5 @@
-//! Hosts reconnect to their cluster after address changes, and when host names or addresses become available late.
+//! Hosts reconnect to their cluster after address changes, and when host names or addresses become
+//! available late.
 
 use std::fs;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use weave_tests::process::{Output, wait_for};
 /// Longer than the maximum pause between connection attempts to a peer that was lost recently.
 const RETRY_LIMIT: Duration = Duration::from_secs(60);
 
-/// Replaces the addresses of the host's `eth0` by `172.30.0.<last>`, as DHCP might, and returns the new address.
+/// Replaces the addresses of the host's `eth0` by `172.30.0.<last>`, as DHCP might, and returns the
+/// new address.
 fn move_to(host: &Host, last: u8) -> Result<String> {
     let address = format!("172.30.0.{last}");
     host.exec(&["ip", "address", "flush", "dev", "eth0"])?
@@ -27,8 +29,8 @@ fn move_to(host: &Host, last: u8) -> Result<String> {
     Ok(address)
 }
 
-/// Waits until the address of another peer is in the host's data file. The daemon collects such addresses for some
-/// seconds before it saves them, and no command shows when it has.
+/// Waits until the address of another peer is in the host's data file. The daemon collects such
+/// addresses for some seconds before it saves them, and no command shows when it has.
 fn wait_until_saved(host: &Host, address: &str) -> Result<()> {
     wait_for(&format!("{address} to be saved"), RETRY_LIMIT, || {
         let file = fs::read(host.data_dir().join("weave.redb"))?;
@@ -36,7 +38,8 @@ fn wait_until_saved(host: &Host, address: &str) -> Result<()> {
             .contains(address)
             .then_some(()))
     })?;
-    // The write may not be committed yet. Forgetting an unknown peer changes nothing, but waits for that commit.
+    // The write may not be committed yet. Forgetting an unknown peer changes nothing, but waits for
+    // that commit.
     host.weave(&["forget", "192.0.2.1"])?.ok().map(drop)
 }
 
@@ -68,15 +71,15 @@ fn hosts_reconnect_after_address_changes() {
         container.wait_ping(address)?;
         wait_full_mesh(lab)?;
 
-        // The mesh recovers when two hosts get new addresses at the same time, including the one through which the
-        // others joined.
+        // The mesh recovers when two hosts get new addresses at the same time, including the one
+        // through which the others joined.
         move_to(first, 101)?;
         let moved = move_to(second, 102)?;
         wait_full_mesh(lab)?;
         container.wait_ping(address)?;
 
-        // A host whose address changed while its daemon was down reconnects to the saved peer addresses, without any
-        // peer on the command line.
+        // A host whose address changed while its daemon was down reconnects to the saved peer
+        // addresses, without any peer on the command line.
         wait_until_saved(first, &moved)?;
         first.kill_daemon()?;
         first.exec(&["ip", "link", "delete", "weave"])?.ok()?;
@@ -84,8 +87,8 @@ fn hosts_reconnect_after_address_changes() {
         first.launch(&[])?;
         wait_full_mesh(lab)?;
 
-        // Forgotten peers are not dialled. The first and the second host are both stopped, so that neither can announce
-        // the other to the third.
+        // Forgotten peers are not dialled. The first and the second host are both stopped, so that
+        // neither can announce the other to the third.
         let targets = third.weave(&["status", "targets"])?.ok()?;
         third
             .weave(&["forget", targets.trim(), "172.30.0.103", "172.30.0.102"])?
@@ -101,8 +104,8 @@ fn hosts_reconnect_after_address_changes() {
     });
 }
 
-/// Runs a command with a private `/etc/hosts` and `/etc/resolv.conf`. The caller must create both files in the parent
-/// of the host's run directory.
+/// Runs a command with a private `/etc/hosts` and `/etc/resolv.conf`. The caller must create both
+/// files in the parent of the host's run directory.
 fn with_names(host: &Host, command: &[&str]) -> Result<Output> {
     let files = host.run_dir().join("..");
     let mount = format!(
@@ -134,7 +137,8 @@ fn a_peer_whose_name_resolves_later_is_connected() {
             "two.test",
         ];
 
-        // The launch succeeds with a warning although the name does not resolve, also after a crash.
+        // The launch succeeds with a warning although the name does not resolve, also after a
+        // crash.
         for again in [false, true] {
             let launched = with_names(first, &launch)?;
             ensure!(
@@ -148,7 +152,8 @@ fn a_peer_whose_name_resolves_later_is_connected() {
             let targets = first.weave(&["status", "targets"])?.ok()?;
             // Scripts read the target as it was given; `doctor` explains the problem.
             ensure!(targets == "two.test\n", "{targets}");
-            // The launch does not wait for a slow lookup, and `doctor` reports only lookups that have ended.
+            // The launch does not wait for a slow lookup, and `doctor` reports only lookups that
+            // have ended.
             wait_for("the finding about the name", RETRY_LIMIT, || {
                 let findings = first.weave(&["doctor"])?.findings()?;
                 ensure!(findings.contains("target-unresolved"), "{findings}");
@@ -159,8 +164,8 @@ fn a_peer_whose_name_resolves_later_is_connected() {
             }
         }
 
-        // The daemon connects once the name resolves. The file must be overwritten, not replaced, because it is
-        // bind-mounted for the daemon.
+        // The daemon connects once the name resolves. The file must be overwritten, not replaced,
+        // because it is bind-mounted for the daemon.
         fs::write(
             &hosts,
             format!("127.0.0.1 localhost\n{} two.test\n", second.address()),
@@ -227,8 +232,8 @@ fn settings_survive_a_killed_daemon() {
         host.weave(&["forget", "172.30.0.98"])?.ok()?;
         let exposed = host.weave(&["expose"])?.ok()?;
 
-        // After a crash, DNS names, targets and the exposed address are restored. The command line does not bring back
-        // the forgotten target.
+        // After a crash, DNS names, targets and the exposed address are restored. The command line
+        // does not bring back the forgotten target.
         host.kill_daemon()?;
         host.launch(&launch)?;
         wait_for("the DNS names to be restored", RETRY_LIMIT, || {

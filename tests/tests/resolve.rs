@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result, ensure};
-use weave_overlay::fastdp::table::Hash;
+use weave_overlay::fastdp::table::BpfHashMap;
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
-use weave_tests::packets::{self, Sender};
+use weave_tests::packets::{self, FrameSender};
 use weave_tests::process::{LIMIT, wait_for};
 
 const ARP: u16 = 0x0806;
@@ -47,8 +47,8 @@ impl<'a> DualStack<'a> {
         Ok(end)
     }
 
-    /// Lets the container use a further source address. Source validation reads the allowed addresses from the alias of
-    /// the host end of the container's interface.
+    /// Lets the container use a further source address. Source validation reads the allowed
+    /// addresses from the alias of the host end of the container's interface.
     fn allow(&self, address: Ipv6Addr) -> Result<()> {
         let (port, alias) = self.port()?;
         self.set_alias(&port, &format!("{alias} {address}"))
@@ -108,7 +108,8 @@ impl<'a> DualStack<'a> {
         self.inside(&["neigh", "flush", "dev", "ethwe"]).map(drop)
     }
 
-    /// Returns whether the container has configured an address from the forged router advertisement.
+    /// Returns whether the container has configured an address from the forged router
+    /// advertisement.
     fn has_forged_prefix(&self) -> Result<bool> {
         Ok(self.inside(&["-6", "address"])?.contains("fd77:"))
     }
@@ -154,14 +155,16 @@ fn is_arp_reply_from(frame: &[u8], sender: Ipv4Addr) -> bool {
     frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&sender.octets())
 }
 
-/// Asks for the address `unknown`, and returns the addresses that `bystander` was asked for up to that request.
+/// Asks for the address `unknown`, and returns the addresses that `bystander` was asked for up to
+/// that request.
 fn requests_up_to_marker(
     requester: &DualStack<'_>,
-    bystander: &Sender,
+    bystander: &FrameSender,
     unknown: IpAddr,
 ) -> Result<Vec<IpAddr>> {
     ensure!(!requester.pings(unknown)?);
-    // Keep asking: after a late heartbeat, requests use sleeve for a while and bypass the bystander's VXLAN device.
+    // Keep asking: after a late heartbeat, requests use sleeve for a while and bypass the
+    // bystander's VXLAN device.
     let _ping = requester
         .container
         .spawn(&["ping", "-n", &unknown.to_string()])?;
@@ -194,10 +197,10 @@ fn requests_for_a_known_address_are_not_flooded() {
         .dual_stack()
         .test("resolve", |lab: &Lab| {
             launch(lab)?;
-            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+            let requester = DualStack::new(lab.host(1)?, "requester", 1)?;
             let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
             // The third host has no container, so it receives only requests that are flooded.
-            let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
+            let bystander = FrameSender::open(lab.host(3)?.netns(), "vxlan-6784")?;
 
             for (target, [first_marker, second_marker], [answered, to_owner]) in [
                 (
@@ -212,11 +215,12 @@ fn requests_for_a_known_address_are_not_flooded() {
                 ),
             ] {
                 requester.wait_pings(target)?;
-                // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
-                // earlier flooded request for `target`.
+                // A request for an unknown address is always flooded and serves as a marker:
+                // reading up to it discards any earlier flooded request for `target`.
                 requests_up_to_marker(&requester, &bystander, first_marker)?;
 
-                // Requests for a known address are answered locally or sent only to the owner's host.
+                // Requests for a known address are answered locally or sent only to the owner's
+                // host.
                 let before = [
                     read_counter(requester.host, answered)?,
                     read_counter(requester.host, to_owner)?,
@@ -259,14 +263,16 @@ fn an_address_that_moved_unnoticed_is_found() {
         .dual_stack()
         .test("resmoved", |lab: &Lab| {
             launch(lab)?;
-            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+            let requester = DualStack::new(lab.host(1)?, "requester", 1)?;
             let old = DualStack::new(lab.host(2)?, "old", 2)?;
             for target in [old.ipv4.into(), old.ipv6.into()] {
                 requester.wait_pings(target)?;
             }
 
-            // The addresses move to a container on the third host. The BPF map `OWNERS` records who has each address.
-            let mut owners = Hash::<[u8; 16], [u8; 16]>::open(requester.host.bpf_dir(), "OWNERS")?;
+            // The addresses move to a container on the third host. The BPF map `OWNERS` records who
+            // has each address.
+            let mut owners =
+                BpfHashMap::<[u8; 16], [u8; 16]>::open(requester.host.bpf_dir(), "OWNERS")?;
             let before = owners.entries()?;
             netns::destroy(old.container.netns())?;
             DualStack::new(lab.host(3)?, "new", 2)?;
@@ -279,14 +285,16 @@ fn an_address_that_moved_unnoticed_is_found() {
                 let entry = before.iter().find(|(key, _)| *key == address.octets());
                 let (key, owner) = entry.with_context(|| format!("{address} had no owner"))?;
 
-                // The check is repeated, because an announcement that uses sleeve may arrive late and correct the entry.
+                // The check is repeated, because an announcement that uses sleeve may arrive late
+                // and correct the entry.
                 wait_for("a request to the old owner", LIMIT, || {
-                    // Restore the stale entry, as if the new container's announcement had been lost.
+                    // Restore the stale entry, as if the new container's announcement had been
+                    // lost.
                     owners.set(*key, Some(*owner))?;
                     requester.forget_neighbours()?;
                     let asked = read_counter(requester.host, counter)?;
-                    // The requester's host may first answer from the stale entry. The container's kernel verifies that
-                    // answer within seconds, and then asks again.
+                    // The requester's host may first answer from the stale entry. The container's
+                    // kernel verifies that answer within seconds, and then asks again.
                     requester.wait_pings(address.to_canonical())?;
                     ensure!(
                         read_counter(requester.host, counter)? > asked,
@@ -307,14 +315,14 @@ fn duplicate_addresses_are_found_on_other_hosts() {
         .dual_stack()
         .test("resdup", |lab: &Lab| {
             launch(lab)?;
-            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+            let requester = DualStack::new(lab.host(1)?, "requester", 1)?;
             let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
             for target in [owner.ipv4.into(), owner.ipv6.into()] {
                 requester.wait_pings(target)?;
             }
 
             // IPv4: an ARP probe (sender address 0.0.0.0, RFC 5227) is answered.
-            let socket = Sender::open(requester.container.netns(), "ethwe")?;
+            let socket = FrameSender::open(requester.container.netns(), "ethwe")?;
             let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
             socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
             while !is_arp_reply_from(&socket.receive()?, owner.ipv4) {}
@@ -359,7 +367,7 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
             victim.wait_pings(neighbour.ipv6.into())?;
             victim.wait_pings(forger.ipv6.into())?;
 
-            let socket = Sender::open(forger.container.netns(), "ethwe")?;
+            let socket = FrameSender::open(forger.container.netns(), "ethwe")?;
             let [a, b, c, d, e, f] = socket.mac;
             // The forger's link-local address, derived from its MAC address (modified EUI-64).
             let local = Ipv6Addr::from([
@@ -388,7 +396,8 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
             ];
             router.extend([0, 0, 0x70, 0x80, 0, 0, 0x70, 0x80, 0, 0, 0, 0]);
             router.extend("fd77::".parse::<Ipv6Addr>()?.octets());
-            // Neighbour advertisement with the override flag, which maps the neighbour's address to the forger.
+            // Neighbour advertisement with the override flag, which maps the neighbour's address to
+            // the forger.
             let mut claim = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
             claim.extend(neighbour.ipv6.octets());
             claim.extend([2, 1]);
@@ -408,11 +417,13 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
                     Ok((read_counter(forger.host, counter)? > before).then_some(()))
                 })?;
             }
-            // The ping is sent after the forged packets, so they would have arrived by the time it is answered.
+            // The ping is sent after the forged packets, so they would have arrived by the time it
+            // is answered.
             ensure!(forger.pings(victim.ipv6.into())?);
             ensure!(!victim.has_forged_prefix()? && !victim.resolves(neighbour.ipv6, socket.mac)?);
 
-            // Clearing the alias turns source validation off. The victim then accepts both messages, so they are valid.
+            // Clearing the alias turns source validation off. The victim then accepts both
+            // messages, so they are valid.
             let (port, _) = forger.port()?;
             forger.set_alias(&port, "")?;
             wait_for("the router advertisement to be accepted", LIMIT, || {

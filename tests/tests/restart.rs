@@ -122,8 +122,8 @@ fn a_crashed_daemon_is_restarted_until_stop() {
             .ok()?;
         container.wait_ping(far)?;
 
-        // After a crash, the connection, the container's address and its DNS name are restored. The second round
-        // changes the password first, so the restarted daemon must use the new one.
+        // After a crash, the connection, the container's address and its DNS name are restored. The
+        // second round changes the password first, so the restarted daemon must use the new one.
         for file in [&old, &new] {
             if file == &new {
                 for host in [first, second] {
@@ -223,7 +223,8 @@ fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
         .without_keys()
         .test("restart-term", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
-            // Only the first host dials. With a key, it would also remember the members of its cluster.
+            // Only the first host dials. With a key, it would also remember the members of its
+            // cluster.
             second.launch(&["--no-discovery"])?;
             let launch = ["launch", "--name", &first.peer_name()];
             first.weave(&launch)?.ok()?;
@@ -310,8 +311,8 @@ fn ports_stay_reserved_between_two_daemons_and_are_free_after_stop() {
     });
 }
 
-/// If the first start fails, the error is reported and there is no retry. After a crash of a running daemon, however,
-/// failed restarts are retried until one succeeds.
+/// If the first start fails, the error is reported and there is no retry. After a crash of a
+/// running daemon, however, failed restarts are retried until one succeeds.
 #[test]
 #[ignore = "needs root"]
 fn a_failed_first_start_is_not_retried() {
@@ -323,7 +324,8 @@ fn a_failed_first_start_is_not_retried() {
         check_stopped(host)?;
         drop(taken);
 
-        // Take the port between a crash and the restart. The supervisor keeps trying, and commands report this.
+        // Take the port between a crash and the restart. The supervisor keeps trying, and commands
+        // report this.
         host.weave(&["launch", "--name", "::1"])?.ok()?;
         // The supervisor is paused meanwhile, or its next daemon could get the port first.
         let paused = supervisor(host).context("no supervisor runs")?;
@@ -343,7 +345,8 @@ fn a_failed_first_start_is_not_retried() {
             Ok((log.matches("the daemon has ended unexpectedly").count() >= 2).then_some(()))
         })?;
 
-        // Each attempt holds the daemon's lock for a moment, in which the commands report a running daemon.
+        // Each attempt holds the daemon's lock for a moment, in which the commands report a running
+        // daemon.
         wait_for("status to report the restarts", LIMIT, || {
             let message = host.weave(&["status"])?;
             ensure!(
@@ -379,7 +382,8 @@ fn a_failed_first_start_is_not_retried() {
     });
 }
 
-/// A restarted daemon keeps its peers, including changes by `connect` and `forget`, and those restored by `--resume`.
+/// A restarted daemon keeps its peers, including changes by `connect` and `forget`, and those
+/// restored by `--resume`.
 #[test]
 #[ignore = "needs root"]
 fn peers_survive_restarts_and_resume() {
@@ -408,7 +412,8 @@ fn peers_survive_restarts_and_resume() {
         signal(daemon_pid(host)?, libc::SIGINT);
         wait_for("the daemon to end", LIMIT, || check_stopped(host).map(Some))?;
 
-        // A service manager always uses the command line of the first launch, which names a forgotten peer.
+        // A service manager always uses the command line of the first launch, which names a
+        // forgotten peer.
         let service =
             host.spawn(&["weave-ctl", "launch", "--foreground", "--name", &name, &two])?;
         check_only_target(host, &three, "after a start by a service manager")?;

@@ -1,5 +1,5 @@
-//! Two clusters with separate address rings are connected: connections remain, and one cluster can adopt the other's
-//! ring.
+//! Two clusters with separate address rings are connected: connections remain, and one cluster can
+//! adopt the other's ring.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -15,7 +15,8 @@ fn page(host: &Host, page: &str) -> Result<String> {
     host.weave(&["status", page])?.ok()
 }
 
-/// Sends `POST /v1/ipam/adopt` to the daemon through bash, because the host may have no HTTP client.
+/// Sends `POST /v1/ipam/adopt` to the daemon through bash, because the host may have no HTTP
+/// client.
 fn adopt(host: &Host) -> Result<String> {
     let request = "POST /v1/ipam/adopt HTTP/1.0\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}";
     let script = format!("exec 3<>/dev/tcp/127.0.0.1/6784; printf '{request}' >&3; cat <&3");
@@ -78,8 +79,9 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
                 "a connection was closed because of the conflict"
             );
 
-            // The second host adopts the first host's ring and keeps its container's address. The response would list an
-            // address as `lost` if it were in use elsewhere, or as `waiting` if its new owner had not replied.
+            // The second host adopts the first host's ring and keeps its container's address. The
+            // response would list an address as `lost` if it were in use elsewhere, or as `waiting`
+            // if its new owner had not replied.
             let answer = adopt(second)?;
             ensure!(
                 answer.contains(&format!("{other}/12")) && answer.contains("kept"),

@@ -1,6 +1,8 @@
-//! Moves three hosts from the previous release to the working tree, and one back (docs/guides/upgrading.md).
+//! Moves three hosts from the previous release to the working tree, and one back
+//! (docs/guides/upgrading.md).
 //!
-//! host1 is the admin, and has a fast path to host2. The ephemeral worker is behind NAT, and its traffic is encrypted.
+//! host1 is the admin, and has a fast path to host2. The ephemeral worker is behind NAT, and its
+//! traffic is encrypted.
 
 mod traffic;
 
@@ -10,19 +12,19 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result, ensure};
 use weave_tests::compose::in_parallel;
 use weave_tests::echo;
-use weave_tests::lab::{Place, Plan, target_dir};
+use weave_tests::lab::{HostPlacement, Plan, target_dir};
 use weave_tests::leaks::{self, Intruder};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::systemd::Systemd;
 
 use crate::documents::reader::Machines as _;
 use crate::documents::scene::{OUTSIDE, Scene, Server};
-use traffic::Traffic;
+use traffic::UpgradeTraffic;
 
 const SERVERS: [Server; 3] = [
-    ("host1", Place::Public),
-    ("host2", Place::Public),
-    ("worker", Place::Filtering),
+    ("host1", HostPlacement::Public),
+    ("host2", HostPlacement::Public),
+    ("worker", HostPlacement::Filtering),
 ];
 // Directories of the two packages on each host.
 const PREVIOUS: &str = "/root/previous";
@@ -35,12 +37,14 @@ const MOVES: [(&str, &str); 4] = [
     ("host2", PREVIOUS),
 ];
 const PORT: u16 = 7;
-/// Script that prints the directories of the pinned maps, and each map's ID. One map belongs to its daemon, and is never adopted.
+/// Script that prints the directories of the pinned maps, and each map's ID. One map belongs to its
+/// daemon, and is never adopted.
 const MAP_IDS: &str = "
     cd /sys/fs/bpf/weave
     echo *v[0-9]*
     for pin in */[A-Z]*; do echo $pin $(bpftool map show pinned $pin | grep -o '^[0-9]*'); done | grep -v POLICY_SOURCES";
-/// Script that succeeds if a host has kept its options, networks, policies, services, names and containers. It asks with the previous release's command.
+/// Script that succeeds if a host has kept its options, networks, policies, services, names and
+/// containers. It asks with the previous release's command.
 const HAS_KEPT_ALL: &str = r#"
     weave() { /root/previous/weave-ctl "$@"; }
     set -x
@@ -58,7 +62,7 @@ fn hosts_move_to_the_working_tree_and_back_under_traffic() {
     Plan::mesh(3).test("rolling", |lab| {
         let scene = Scene::boot(lab, &SERVERS)?;
         create_cluster(&scene)?;
-        let containers = in_parallel(scene.names(), |name| Containers::start(scene.host(name)?, name))?;
+        let containers = in_parallel(scene.names(), |name| HostContainers::start(scene.host(name)?, name))?;
         scene
             .host("host1")?
             .sh("weave policy apply -f /root/policy.yaml; weave dns-add 192.0.2.7 -h printer.weave.local")?;
@@ -179,7 +183,7 @@ impl Container {
 }
 
 /// The containers of one host.
-struct Containers {
+struct HostContainers {
     /// On the default network, without rules.
     web: Container,
     /// On a named network.
@@ -190,7 +194,7 @@ struct Containers {
     job: Container,
 }
 
-impl Containers {
+impl HostContainers {
     fn start(host: &Systemd<'_>, host_name: &str) -> Result<Self> {
         host.sh("weave network create shop")?;
 
@@ -218,8 +222,8 @@ fn flow_name(from: &Container, to: &Container) -> String {
     format!("{} -> {}", from.name, to.name)
 }
 
-fn start_traffic(hosts: &[Containers]) -> Result<Traffic> {
-    let mut traffic = Traffic::default();
+fn start_traffic(hosts: &[HostContainers]) -> Result<UpgradeTraffic> {
+    let mut traffic = UpgradeTraffic::default();
     for near in hosts {
         traffic.connect(
             format!("{} -> outside", near.job.name),

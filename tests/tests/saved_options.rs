@@ -40,7 +40,8 @@ fn check_open(status: String) -> Result<()> {
     Ok(())
 }
 
-/// Checks that each kind of launch fails, and that its message names `evidence` of a former password.
+/// Checks that each kind of launch fails, and that its message names `evidence` of a former
+/// password.
 fn check_launch_refused(host: &Host, evidence: &str) -> Result<()> {
     for args in [
         &["launch"][..],
@@ -114,7 +115,8 @@ fn a_host_keeps_its_password_and_its_options() {
             "{saved}"
         );
 
-        // An empty password file shows that the host had a password, and so does the mark on the bridge.
+        // An empty password file shows that the host had a password, and so does the mark on the
+        // bridge.
         host.weave(&["stop"])?.ok()?;
         for directory in [&data, &run] {
             fs::write(directory.join("weave-password"), "")?;
@@ -158,7 +160,8 @@ fn lost_policies_and_labels_open_nothing() {
         lab.launch_all(&[])?;
         let app = |name| App::attach(host, name);
         let (client, outsider, server) = (app("client")?, app("stranger")?, app("server")?);
-        // The other host only keeps the address ring, without which no container can be attached again.
+        // The other host only keeps the address ring, without which no container can be attached
+        // again.
         other.attached("c")?;
         other.weave(&["stop"])?.ok()?;
 
@@ -169,7 +172,8 @@ fn lost_policies_and_labels_open_nothing() {
             Ok((host.sh("ip link")?.matches("weave-labelled").count() == 3).then_some(()))
         })?;
 
-        // Without its documents, the daemon leaves the kernel's rules alone, also after another restart.
+        // Without its documents, the daemon leaves the kernel's rules alone, also after another
+        // restart.
         relaunch(
             host,
             || Ok(fs::remove_dir_all(host.data_dir())?),

@@ -1,4 +1,5 @@
-//! Commands that scripts for Weave Net 2.8 use: exact standard output, exit status, and effect (cli.md 4).
+//! Commands that scripts for Weave Net 2.8 use: exact standard output, exit status, and effect
+//! (cli.md 4).
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -34,7 +35,8 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
             let host = lab.host(1)?;
             Engine::make_bridge(host)?;
 
-            // These commands run before the first launch. Exit status 7 means that the daemon cannot be reached.
+            // These commands run before the first launch. Exit status 7 means that the daemon
+            // cannot be reached.
             check(
                 host,
                 &[
@@ -62,7 +64,8 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
             let message = host.weave(&["attach-bridge"])?.fails_with(1)?;
             ensure!(message == "Weave bridge not found. Please run 'weave launch' and try again\n");
 
-            // These commands run with a daemon without DNS. Exit status 4 means that the service is disabled.
+            // These commands run with a daemon without DNS. Exit status 4 means that the service is
+            // disabled.
             host.launch(&["--no-dns", "--no-detect-tls"])?;
             let (container, address) = host.attached("c")?;
             let address = format!("{address}\n");
@@ -72,7 +75,8 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
             );
             let no_interface = format!("detach 10.9.9.9/24 {}", container.id());
 
-            // `weave:allids` lists all containers: here one, with an IPv4 address (…/12) and an IPv6 address (fd77:…).
+            // `weave:allids` lists all containers: here one, with an IPv4 address (…/12) and an
+            // IPv6 address (fd77:…).
             let all = host.weave(&["ps", "weave:allids"])?.ok()?;
             ensure!(
                 all.lines().count() == 1 && all.contains("/12 fd77:"),
@@ -107,7 +111,8 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
                 ],
             )?;
 
-            // A second `expose` prints the same address, and `bridge-type` still works after `stop`.
+            // A second `expose` prints the same address, and `bridge-type` still works after
+            // `stop`.
             let exposed = host.weave(&["expose"])?.ok()?;
             check(
                 host,
@@ -126,7 +131,8 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
             let left = netns::ip(&["-n", host.netns(), "link", "show"])?;
             ensure!(!left.contains("vethwe"), "reset leaves {left}");
 
-            // If `DOCKER_HOST` names another machine, the command fails and suggests running it there.
+            // If `DOCKER_HOST` names another machine, the command fails and suggests running it
+            // there.
             let mut command = host.command("weave-ctl")?;
             command
                 .env("DOCKER_HOST", "tcp://192.0.2.7:2375")
@@ -137,8 +143,8 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
         });
 }
 
-/// Commands find the daemon's listen address and bridge without options. If an environment variable contradicts them,
-/// the command fails immediately.
+/// Commands find the daemon's listen address and bridge without options. If an environment variable
+/// contradicts them, the command fails immediately.
 #[test]
 #[ignore = "needs root"]
 fn commands_find_the_daemon_without_options() {
@@ -173,7 +179,8 @@ fn commands_find_the_daemon_without_options() {
             ],
         )?;
 
-        // With a wrong `WEAVE_HTTP_ADDR`, the command names the right address instead of waiting for the daemon.
+        // With a wrong `WEAVE_HTTP_ADDR`, the command names the right address instead of waiting
+        // for the daemon.
         let start = Instant::now();
         let mut command = host.command("weave-ctl")?;
         command
@@ -187,7 +194,8 @@ fn commands_find_the_daemon_without_options() {
             start.elapsed()
         );
 
-        // A launch without the earlier bridge name is refused. `reset` finds that bridge without options.
+        // A launch without the earlier bridge name is refused. `reset` finds that bridge without
+        // options.
         host.weave(&["stop"])?.ok()?;
         let message = host.weave(&["launch"])?.fails_with(1)?;
         ensure!(message.contains("--weave-bridge wv"), "{message}");

@@ -1,4 +1,5 @@
-//! The released package on three whole machines, with Debian's kernel, udev, AppArmor, Docker and ufw. The third is behind NAT.
+//! The released package on three whole machines, with Debian's kernel, udev, AppArmor, Docker and
+//! ufw. The third is behind NAT.
 //!
 //! They follow the tutorial, two guides, and then `servers/second-day.md`.
 
@@ -9,21 +10,21 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_tests::compose::in_parallel;
-use weave_tests::lab::{Lab, Place, Plan, target_dir};
+use weave_tests::lab::{HostPlacement, Lab, Plan, target_dir};
 use weave_tests::process::{LIMIT, wait_for};
 
 use crate::documents::page::Page;
 use crate::documents::reader::{Machines, follow};
 use crate::documents::scene::{Server, Surroundings, script};
-use machine::{Machine, prepared};
+use machine::{QemuMachine, prepared};
 
 const SERVERS: [Server; 3] = [
-    ("host1", Place::Public),
-    ("host2", Place::Public),
-    ("host3", Place::Filtering),
+    ("host1", HostPlacement::Public),
+    ("host2", HostPlacement::Public),
+    ("host3", HostPlacement::Filtering),
 ];
-/// Script that prints the warnings since its last run: those in weave's log, and those of systemd about weave's units.
-/// The log of denied connections is left out, because the pages provoke them.
+/// Script that prints the warnings since its last run: those in weave's log, and those of systemd
+/// about weave's units. The log of denied connections is left out, because the pages provoke them.
 const NEW_WARNINGS: &str = r#"
     read_new() { journalctl --quiet --output=cat --unit='weave.service' --unit=weave-standby.service --unit=weave-plugin.socket "$@"; }
     read_new --cursor-file=/root/all.cursor | sed -n '/blocked by Weave NPC/d; /^\(WARN\|ERRO\|FATA\)\|panicked/p'
@@ -53,7 +54,7 @@ fn run(lab: &Lab, suite: &'static str) -> Result<()> {
     let started = Instant::now();
     let surroundings = Surroundings::create(lab, &SERVERS)?;
     let machines = in_parallel(lab.hosts().iter().zip(SERVERS), |(host, (name, _))| {
-        let machine = Machine::boot(host, name, suite)?;
+        let machine = QemuMachine::boot(host, name, suite)?;
         set_up(&machine, &surroundings)?;
         Ok(machine)
     })?;
@@ -62,7 +63,7 @@ fn run(lab: &Lab, suite: &'static str) -> Result<()> {
         machines[0].sh("uname -r; dockerd --version; docker compose version")?
     );
 
-    let mut cluster = Cluster {
+    let mut cluster = MachineCluster {
         machines,
         started,
         failures: Vec::new(),
@@ -102,7 +103,7 @@ fn run(lab: &Lab, suite: &'static str) -> Result<()> {
     Ok(())
 }
 
-fn set_up(machine: &Machine<'_>, surroundings: &Surroundings) -> Result<()> {
+fn set_up(machine: &QemuMachine<'_>, surroundings: &Surroundings) -> Result<()> {
     machine.sh(&format!("echo '{}' >/etc/hosts", surroundings.hosts_file))?;
     machine.upload(&prepared("1"), "*.deb", "/root")?;
     machine.upload(&prepared("2"), "*.deb", "/root/next")?;
@@ -119,14 +120,14 @@ fn set_up(machine: &Machine<'_>, surroundings: &Surroundings) -> Result<()> {
     machine.sh(&script("servers")?).map(drop)
 }
 
-struct Cluster<'a> {
-    machines: Vec<Machine<'a>>,
+struct MachineCluster<'a> {
+    machines: Vec<QemuMachine<'a>>,
     started: Instant,
     /// A run takes long, so it goes on after a failure.
     failures: Vec<String>,
 }
 
-impl Cluster<'_> {
+impl MachineCluster<'_> {
     /// Follows a page, and checks that all hosts are healthy afterwards.
     fn step(&mut self, title: &str, page: &Page) {
         eprintln!("== {title}, after {} s", self.started.elapsed().as_secs());
@@ -137,7 +138,7 @@ impl Cluster<'_> {
         }
 
         if results.iter().any(Result::is_err) {
-            results.extend(self.machines.iter().map(Machine::save_journal));
+            results.extend(self.machines.iter().map(QemuMachine::save_journal));
         }
         for error in results.into_iter().filter_map(Result::err) {
             eprintln!("FAILED: {error:#}");
@@ -147,7 +148,7 @@ impl Cluster<'_> {
 }
 
 /// Checks that `doctor` has nothing to say. Where weave isn't installed, nothing may be left of it.
-fn check_host(machine: &Machine<'_>) -> Result<()> {
+fn check_host(machine: &QemuMachine<'_>) -> Result<()> {
     let needs_reload = machine.sh("systemctl show --value --property=NeedDaemonReload docker")?;
     ensure!(
         needs_reload == "no\n",
@@ -170,13 +171,13 @@ fn check_host(machine: &Machine<'_>) -> Result<()> {
     })
 }
 
-fn check_journal(machine: &Machine<'_>) -> Result<()> {
+fn check_journal(machine: &QemuMachine<'_>) -> Result<()> {
     let warnings = machine.sh(NEW_WARNINGS)?;
     ensure!(warnings.is_empty(), "the journal has:\n{warnings}");
     Ok(())
 }
 
-impl Machines for Cluster<'_> {
+impl Machines for MachineCluster<'_> {
     fn names(&self) -> Vec<&str> {
         self.machines.iter().map(|machine| machine.name).collect()
     }

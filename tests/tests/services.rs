@@ -1,4 +1,5 @@
-//! Tests of `weave service` with real TCP and UDP servers. All hosts have Docker's rules and a default-drop firewall.
+//! Tests of `weave service` with real TCP and UDP servers. All hosts have Docker's rules and a
+//! default-drop firewall.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -76,7 +77,8 @@ fn start_web(host: &Host, name: &'static str, addresses: &[&str]) -> Result<(Con
     Ok((container, server))
 }
 
-/// Launches weave on the second and third host of a line, and returns them. The other hosts are outside machines.
+/// Launches weave on the second and third host of a line, and returns them. The other hosts are
+/// outside machines.
 fn launch_middle(lab: &Lab) -> Result<(&Host, &Host)> {
     let (near, far) = (lab.host(2)?, lab.host(3)?);
     near.enable_forwarding()?;
@@ -101,14 +103,14 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
             let _remote = start_web(other, "remote", &[])?;
             let exported = underlay_addresses(host, 2211)?;
 
-            // Both targets get connections. The local one sees the client's address, the remote one the address of the
-            // exporting host's bridge.
+            // Both targets get connections. The local one sees the client's address, the remote one
+            // the address of the exporting host's bridge.
             for (name, expected_sources) in [
                 ("local", underlay_addresses(client, 0)?),
                 ("remote", overlay_addresses(host, "weave:expose", 0)?),
             ] {
-                // After a delayed health probe, the daemon may briefly proxy connections, which hides the client's
-                // address.
+                // After a delayed health probe, the daemon may briefly proxy connections, which
+                // hides the client's address.
                 wait_for("the expected client addresses", LIMIT, || {
                     for connection in reach(client.netns(), &exported, name)? {
                         let answer = connection.wait_answer(name)?;
@@ -157,7 +159,8 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
             )?;
             flow.wait_answer("remote")?;
 
-            // `reset` removes the service, its nftables rules, and the routing rule for replies in the container.
+            // `reset` removes the service, its nftables rules, and the routing rule for replies in
+            // the container.
             weave(host, "reset")?;
             let left = host.exec(&["nft", "list", "ruleset"])?.ok()?
                 + &local.exec(&["ip", "rule"])?.ok()?;
@@ -171,7 +174,8 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
         });
 }
 
-/// The line is: outside client, router, importer, outside database. Only the two in the middle run weave.
+/// The line is: outside client, router, importer, outside database. Only the two in the middle run
+/// weave.
 #[test]
 #[ignore = "needs root"]
 fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
@@ -193,8 +197,8 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
             }
             let [ipv4, ipv6] = underlay_addresses(database, 2211)?;
 
-            // The imported port is reachable for containers on both hosts and for the importer itself. The outside
-            // client reaches it through the router.
+            // The imported port is reachable for containers on both hosts and for the importer
+            // itself. The outside client reaches it through the router.
             ensure!(
                 weave(importer, &format!("service import 3322 {ipv4} {ipv6}"))?
                     == "h3.weave.local:3322\n"
@@ -217,8 +221,9 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
             };
             let open = reach_all("old")?;
 
-            // After `bind`, open TCP connections stay with the old target; UDP flows and new connections go to the new
-            // one. It has no IPv6 address, so the daemon proxies for IPv6 clients.
+            // After `bind`, open TCP connections stay with the old target; UDP flows and new
+            // connections go to the new one. It has no IPv6 address, so the daemon proxies for IPv6
+            // clients.
             weave(importer, &format!("service bind 3322 {}:2212", ipv4.ip()))?;
             for connection in open {
                 connection.wait_answer(if matches!(connection, Client::Tcp(_)) {
@@ -265,7 +270,8 @@ fn names_outside_the_network_are_looked_up_again() {
             fs::write(&hosts, "127.0.0.1 db.example.com\n")?;
             let container = host.container("c")?;
 
-            // The daemon gets a private `/etc/hosts`, in which the target's name first points to its own host.
+            // The daemon gets a private `/etc/hosts`, in which the target's name first points to
+            // its own host.
             host.launch_with_hosts_file(hosts.path(), &[])?;
             host.attach(&container, &[])?;
             let _servers = [
@@ -370,7 +376,8 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
                 "a refused command has exposed the host"
             );
 
-            // Repeating an export is accepted, but a conflicting export of the same port is refused.
+            // Repeating an export is accepted, but a conflicting export of the same port is
+            // refused.
             let (container, _server) = start_web(host, "web", &["net:10.32.5.0/24"])?;
             for _ in 0..2 {
                 weave(
@@ -398,7 +405,8 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
                 .ok()?;
             reach(client.netns(), &["172.30.0.99:2211".parse()?], "web")?;
 
-            // A target whose name does not resolve is accepted and reported as down, and connections to it fail.
+            // A target whose name does not resolve is accepted and reported as down, and
+            // connections to it fail.
             let warned = host.weave(&["service", "bind", "2211", "nobody:1"])?;
             ensure!(warned.success(), "{warned}");
             wait_output(host, "status", "nobody:1 is down: no such name")?;
@@ -427,8 +435,8 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
             let engine = Engine::start(host)?;
             engine.launch(&[])?;
 
-            // The container's default route uses Docker's bridge, so strict rp_filter would drop outside clients'
-            // packets arriving on ethwe.
+            // The container's default route uses Docker's bridge, so strict rp_filter would drop
+            // outside clients' packets arriving on ethwe.
             let run =
                 "run -d --name web --sysctl net.ipv4.conf.all.rp_filter=1 box busybox httpd -f -v -p 4422";
             engine.docker(&run.split(' ').collect::<Vec<_>>())?.ok()?;
@@ -446,7 +454,8 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
                 Ok(Some(()))
             })?;
 
-            // The container can reach itself through the exported port. `fetch[2..]` leaves out the time limit.
+            // The container can reach itself through the exported port. `fetch[2..]` leaves out the
+            // time limit.
             let own_port = [&["exec", "web"], &fetch[2..]].concat();
             wait_for("the container to reach its own port", LIMIT, || {
                 engine.docker(&own_port)?.ok().map(Some)
@@ -476,7 +485,8 @@ fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
             let exported = SocketAddr::new(host.address(), 2211);
             let open = reach(other.netns(), &[exported], "web")?;
 
-            // The daemon relays 4096 connections at a time, and ends the oldest of the greedy client.
+            // The daemon relays 4096 connections at a time, and ends the oldest of the greedy
+            // client.
             let (kept, first) = (
                 connect_tcp(other, host, 2212)?,
                 connect_tcp(greedy, host, 2212)?,

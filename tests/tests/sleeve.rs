@@ -1,4 +1,5 @@
-//! Traffic through sleeve: with and without a password, in meshes and lines, mixed with the fast path, and without BPF.
+//! Traffic through sleeve: with and without a password, in meshes and lines, mixed with the fast
+//! path, and without BPF.
 
 use std::net::UdpSocket;
 use std::path::Path;
@@ -9,7 +10,7 @@ use weave_tests::endpoints::{
     wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
-use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::process::{BackgroundProcess, LIMIT, wait_for};
 use weave_tests::sleeve::{ENCRYPTED, OPEN, PASSWORD, UNENCRYPTED, cases, next_sender_id};
 use weave_tests::wiretap::secret_pings;
 
@@ -51,14 +52,14 @@ fn containers_reach_each_other_through_sleeve() {
 }
 
 /// Waits until a process has printed `text`.
-fn wait_printed(process: &Background, text: &str) -> Result<()> {
+fn wait_printed(process: &BackgroundProcess, text: &str) -> Result<()> {
     wait_for(text, LIMIT, || {
         Ok(process.printed()?.contains(text).then_some(()))
     })
 }
 
-/// Captures packets on the underlay while one container sends another pings that contain [`PAYLOAD`]. Returns the
-/// output of tcpdump.
+/// Captures packets on the underlay while one container sends another pings that contain
+/// [`PAYLOAD`]. Returns the output of tcpdump.
 fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
     lab.launch_all(&[])?;
     let ends = attach_all(lab)?;
@@ -79,8 +80,8 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
     #[rustfmt::skip]
     let words = ["ping", "-n", "-i", "0.02", "-s", "200", "-p", &pattern, &address];
 
-    // Ping until tcpdump has its 40 packets. A fixed number of pings might be too few, because a stalled daemon
-    // combines many pings into one packet.
+    // Ping until tcpdump has its 40 packets. A fixed number of pings might be too few, because a
+    // stalled daemon combines many pings into one packet.
     let ping = sender.container.spawn(&words)?;
     let seen = capture.finish(LIMIT)?.ok()?;
     wait_answers(&ping, 1)?;
@@ -156,7 +157,8 @@ fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
 #[test]
 #[ignore = "needs root"]
 fn packets_are_encrypted_with_a_password() {
-    // The fast path stays enabled, but cannot encrypt with `--no-esp`, so the daemons must choose sleeve themselves.
+    // The fast path stays enabled, but cannot encrypt with `--no-esp`, so the daemons must choose
+    // sleeve themselves.
     let options = Options::new()
         .password(PASSWORD)
         .arg("--no-esp")
@@ -202,7 +204,8 @@ fn both_peers_report_different_passwords() {
             .host_options(2, second_options);
         plan.test(name, |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
-            // Each host has the other as its target, because only the dialling host shows failed attempts.
+            // Each host has the other as its target, because only the dialling host shows failed
+            // attempts.
             first.launch(&[&second.address().to_string()])?;
             second.launch(&[&first.address().to_string()])?;
 
@@ -253,7 +256,8 @@ fn sleeve_relays_packets_along_a_line() {
     }
 }
 
-/// The first link of the line uses the fast path. VXLAN is blocked on the second, which therefore uses sleeve.
+/// The first link of the line uses the fast path. VXLAN is blocked on the second, which therefore
+/// uses sleeve.
 #[test]
 #[ignore = "needs root"]
 fn packets_are_relayed_between_the_fast_path_and_sleeve() {
@@ -369,7 +373,8 @@ fn sleeve_is_used_without_permission_for_bpf() {
     });
 }
 
-/// Creates a device with the name of the Open vSwitch datapath, so that the daemon cannot fall back to Open vSwitch.
+/// Creates a device with the name of the Open vSwitch datapath, so that the daemon cannot fall back
+/// to Open vSwitch.
 fn prevent_open_vswitch(host: &Host) -> Result<()> {
     host.exec(&["ip", "link", "add", "weave-ovs", "type", "bridge"])?
         .ok()

@@ -11,7 +11,7 @@ use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::random::Random;
 use weave_tests::sleeve::{ENCRYPTED, OPEN, PASSWORD, next_sender_id};
-use weave_tests::traffic::{Stream, bulk_tcp};
+use weave_tests::traffic::{NumberedTcpStream, bulk_tcp};
 use weave_tests::wiretap::secret_pings;
 
 /// Returns the bytes of the host's peer name, as in packets of sleeve.
@@ -28,7 +28,8 @@ fn random_bytes(random: &mut Random, limit: u64) -> Vec<u8> {
     random.bytes(length)
 }
 
-/// Returns a record between two peers, in a random direction: source peer, destination peer, claimed length of the frame, frame.
+/// Returns a record between two peers, in a random direction: source peer, destination peer,
+/// claimed length of the frame, frame.
 fn record(random: &mut Random, from: &[u8], to: &[u8], claimed: u64, body: &[u8]) -> Vec<u8> {
     let (source, target) = if random.chance(50) {
         (from, to)
@@ -42,7 +43,8 @@ fn record(random: &mut Random, from: &[u8], to: &[u8], claimed: u64, body: &[u8]
     bytes
 }
 
-/// Returns a random packet. Most results begin like a valid packet from the peer `from` to the peer `to`.
+/// Returns a random packet. Most results begin like a valid packet from the peer `from` to the peer
+/// `to`.
 fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
     let mut packet = from.to_vec();
     match random.below(8) {
@@ -52,8 +54,8 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
         2 => return random_bytes(random, 65_507),
         // Random content after a valid session ID, as in an encrypted packet.
         3 => packet.extend(random_bytes(random, 200)),
-        // Special frame of various lengths, for example a heartbeat of an unknown connection or an unexpected MTU
-        // probe.
+        // Special frame of various lengths, for example a heartbeat of an unknown connection or an
+        // unexpected MTU probe.
         4 => {
             let length = [14, 21, 22, 23, 700, 1438]
                 .get(random.below(6) as usize)
@@ -85,7 +87,8 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// Returns an open cluster and one with a password: name of the lab, options, and state in `status connections`.
+/// Returns an open cluster and one with a password: name of the lab, options, and state in `status
+/// connections`.
 fn cases(name: &str) -> [(String, Options, &'static str); 2] {
     let open = Options::new().no_fastdp();
     [
@@ -98,8 +101,8 @@ fn cases(name: &str) -> [(String, Options, &'static str); 2] {
 #[ignore = "needs root"]
 fn sleeve_survives_random_packets() {
     for (name, options, state) in cases("hostile") {
-        // The third host runs no daemon. Packets are sent from there and from the second host, whose address the first
-        // one trusts.
+        // The third host runs no daemon. Packets are sent from there and from the second host,
+        // whose address the first one trusts.
         Plan::mesh(3)
             .without_keys()
             .options(options)
@@ -119,7 +122,7 @@ fn sleeve_survives_random_packets() {
 
                 // Container traffic continues while both hosts send random packets.
                 let stop = AtomicBool::new(false);
-                let stream = Stream::start(client.netns(), server.netns(), address)?;
+                let stream = NumberedTcpStream::start(client.netns(), server.netns(), address)?;
                 let from = next_sender_id(first)?;
                 let sent = std::thread::scope(|scope| {
                     let attacks = [attacker, second].map(|host| {
@@ -127,7 +130,8 @@ fn sleeve_survives_random_packets() {
                         scope.spawn(move || {
                             let socket =
                                 netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-                            // The last byte of the host's address gives each thread its own reproducible seed.
+                            // The last byte of the host's address gives each thread its own
+                            // reproducible seed.
                             let mut random = Random::new(u64::from(host.ipv4()?.octets()[3]));
                             let mut sent = 0u64;
                             while !stop.load(Ordering::SeqCst) {
@@ -158,7 +162,8 @@ fn sleeve_survives_random_packets() {
                 ensure!(sent > 1000, "only {sent} packets were sent");
                 stream.finish()?;
 
-                // The daemons and their connection have survived, and the log has stayed below 1 MiB.
+                // The daemons and their connection have survived, and the log has stayed below 1
+                // MiB.
                 client.wait_ping(address)?;
                 ensure!(
                     daemons == (first.daemon_pids(), second.daemon_pids()),
@@ -183,7 +188,8 @@ fn sleeve_survives_random_packets() {
     }
 }
 
-/// Returns an unencrypted packet of sleeve that contains a UDP packet for the container `to`, in a broadcast frame.
+/// Returns an unencrypted packet of sleeve that contains a UDP packet for the container `to`, in a
+/// broadcast frame.
 fn forged_packet(
     sender: &[u8],
     neighbour: &[u8],
@@ -192,7 +198,8 @@ fn forged_packet(
     text: &[u8],
 ) -> Vec<u8> {
     let udp = 8 + text.len() as u16;
-    // IPv4 header: no options, ID 1, TTL 64, protocol 17 (UDP), source 10.47.0.1. The checksum is filled in below.
+    // IPv4 header: no options, ID 1, TTL 64, protocol 17 (UDP), source 10.47.0.1. The checksum is
+    // filled in below.
     let mut ip = vec![0x45, 0];
     ip.extend((20 + udp).to_be_bytes());
     ip.extend([0, 1, 0, 0, 64, 17, 0, 0]);
@@ -218,7 +225,8 @@ fn forged_packet(
     }
     frame.extend(text);
 
-    // Sleeve packet: the sender's name, then one record with source peer, destination peer, length and frame.
+    // Sleeve packet: the sender's name, then one record with source peer, destination peer, length
+    // and frame.
     let length = (frame.len() as u16).to_be_bytes();
     [sender, sender, neighbour, &length, &frame].concat()
 }
@@ -268,15 +276,16 @@ fn forged_packets_do_not_reach_containers() {
                 let mut buffer = [0; 100];
                 let mut received = 0;
 
-                // With a password, a packet from the neighbour's address is refused, too. Without one, the address is the
-                // only criterion.
+                // With a password, a packet from the neighbour's address is refused, too. Without
+                // one, the address is the only criterion.
                 let attackers = if is_encrypted {
                     vec![outsider, second]
                 } else {
                     vec![outsider]
                 };
 
-                // The genuine packets show that the receiver works. The result is false as soon as a forged one arrives.
+                // The genuine packets show that the receiver works. The result is false as soon as
+                // a forged one arrives.
                 wait_for("20 packets from the other container", LIMIT, || {
                     for host in &attackers {
                         forge_on(host)?;
@@ -296,8 +305,8 @@ fn forged_packets_do_not_reach_containers() {
                 .context("a forged packet reached the container")?;
 
                 if !is_encrypted {
-                    // From the neighbour's address, the same packet is accepted. This shows that the forged packet is
-                    // valid.
+                    // From the neighbour's address, the same packet is accepted. This shows that
+                    // the forged packet is valid.
                     wait_for("the packet from the neighbour's address", LIMIT, || {
                         forge_on(second)?;
                         let length = receiver.recv(&mut buffer)?;

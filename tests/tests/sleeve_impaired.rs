@@ -1,4 +1,5 @@
-//! Sleeve on impaired networks: small or changing MTU, dropped fragments, packet loss, and new addresses.
+//! Sleeve on impaired networks: small or changing MTU, dropped fragments, packet loss, and new
+//! addresses.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use weave_tests::lab::{Lab, Options, Plan, netns};
 use weave_tests::sleeve::{ENCRYPTED, cases};
 use weave_tests::soak::Soak;
 
-/// Launches all daemons, attaches a container on each host, and waits until all connections have the given state.
+/// Launches all daemons, attaches a container on each host, and waits until all connections have
+/// the given state.
 fn launch_and_attach(lab: &Lab, state: &str) -> Result<Vec<Endpoint>> {
     lab.launch_all(&[])?;
     let ends = attach_all(lab)?;
@@ -58,7 +60,8 @@ fn sleeve_adapts_to_a_smaller_path_mtu_without_notification() {
             let (near, far) = first_and_last(&ends)?;
             bulk_tcp_both_ways(near, far, 1 << 20)?;
 
-            // Halfway through a transfer, the path starts to drop long packets without sending ICMP errors.
+            // Halfway through a transfer, the path starts to drop long packets without sending ICMP
+            // errors.
             let mut block = None;
             bulk_tcp_between(near, far, 16 << 20, || {
                 block = Some(lab.drop_longer_than(1300)?);
@@ -109,7 +112,8 @@ fn sleeve_works_if_fragments_are_dropped() {
             wait_large_ping(&far.container, near.ip)?;
             bulk_tcp_both_ways(near, far, 4 << 20)?;
 
-            // Sleeve need not send any fragment, so a ping between the hosts shows that the rule works.
+            // Sleeve need not send any fragment, so a ping between the hosts shows that the rule
+            // works.
             let other = lab.host(2)?.address().to_string();
             lab.host(1)?
                 .exec(&["ping", "-c", "1", "-W", "0.2", "-s", "3000", &other])?;
@@ -196,12 +200,14 @@ fn sleeve_works_with_lost_reordered_and_duplicated_packets() {
 #[test]
 #[ignore = "needs root"]
 fn a_short_soak_test_finds_no_problem() {
-    // The unencrypted and the encrypted test run at the same time, as in the long version (`cargo xtask soak`).
+    // The unencrypted and the encrypted test run at the same time, as in the long version (`cargo
+    // xtask soak`).
     std::thread::scope(|scope| {
         for (name, is_encrypted) in [("soak", false), ("soak-sealed", true)] {
             scope.spawn(move || {
                 let mut soak = Soak::new(is_encrypted, Duration::from_secs(15));
-                // Allow 16 MB of memory growth instead of 4, because buffers are still filling up in such a short run.
+                // Allow 16 MB of memory growth instead of 4, because buffers are still filling up
+                // in such a short run.
                 soak.growth = 16.0;
                 soak.plan(Plan::mesh(2))
                     .test(name, |lab: &Lab| soak.run(lab).map(drop));

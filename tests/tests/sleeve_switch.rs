@@ -1,5 +1,5 @@
-//! Traffic moves from the fast path to sleeve when the fast path is blocked, and back. TCP connections of containers
-//! survive this.
+//! Traffic moves from the fast path to sleeve when the fast path is blocked, and back. TCP
+//! connections of containers survive this.
 
 use std::io::Write as _;
 use std::net::UdpSocket;
@@ -14,15 +14,16 @@ use weave_tests::endpoints::{
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Block, Host, Lab, Options, Plan, netns};
 use weave_tests::process::{self, LIMIT};
-use weave_tests::traffic::Stream;
+use weave_tests::traffic::NumberedTcpStream;
 
 const PING_INTERVAL: Duration = Duration::from_millis(20);
 const FAST: &str = "established unencrypted fastdp";
 const SLEEVE: &str = "established unencrypted sleeve";
 
-/// Launches two hosts and calls `block` while a container on the first host sends pings and a TCP stream to one on the
-/// second. Checks that traffic moves to sleeve, and back after the block is lifted. If `both_switch` is set, the second
-/// host must change its overlay as well. `fast` and `slow` are the states in `status connections`.
+/// Launches two hosts and calls `block` while a container on the first host sends pings and a TCP
+/// stream to one on the second. Checks that traffic moves to sleeve, and back after the block is
+/// lifted. If `both_switch` is set, the second host must change its overlay as well. `fast` and
+/// `slow` are the states in `status connections`.
 fn check_switch(
     lab: &Lab,
     (fast, slow): (&str, &str),
@@ -51,13 +52,14 @@ fn check_switch(
     let ping = near
         .container
         .spawn(&["ping", "-n", "-i", &interval, &far.ip.to_string()])?;
-    let stream = Stream::start(near.container.netns(), far.container.netns(), far.ip)?;
+    let stream = NumberedTcpStream::start(near.container.netns(), far.container.netns(), far.ip)?;
     stream.wait_more(100)?;
 
     // Reading the gap resets it, so that the next reading covers only the switch.
     let _gap_before = stream.longest_gap();
     let logged: Vec<usize> = switching.iter().map(|(host, _)| host.log().len()).collect();
-    // A late heartbeat may have moved a host to sleeve already, and then the block would cause no change to log.
+    // A late heartbeat may have moved a host to sleeve already, and then the block would cause no
+    // change to log.
     for (host, other) in switching {
         host.wait_connection_to(other, &[fast])?;
     }
@@ -121,7 +123,8 @@ fn check_switch(
         "longest interruptions: pings {silence:.2?}; TCP {gap_to_sleeve:.2?} on the change to sleeve, {gap_to_fastdp:.2?} on the return"
     );
 
-    // A change takes seconds. Only one that has waited for the probes of an idle path takes this long.
+    // A change takes seconds. Only one that has waited for the probes of an idle path takes this
+    // long.
     let longest = silence.max(gap_to_sleeve).max(gap_to_fastdp);
     ensure!(
         longest < Duration::from_secs(25),
@@ -238,7 +241,8 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
         let near = first.endpoint("c")?;
         let far = second.endpoint("c")?;
         let _traffic = keep_busy(&near, &far)?;
-        // Returning to the fast path after a block requires heartbeats, so it shows that the daemon still reads them.
+        // Returning to the fast path after a block requires heartbeats, so it shows that the daemon
+        // still reads them.
         let block = lab.block_vxlan(first, second)?;
         second.wait_connection_to(first, &[SLEEVE])?;
         block.unblock()?;

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use weave_tests::engine::{Engine, directory, need};
 use weave_tests::lab::{Container, Host, Lab, Plan};
-use weave_tests::process::{self, Background, LIMIT, wait_for};
+use weave_tests::process::{self, BackgroundProcess, LIMIT, wait_for};
 
 const FLOATING: &str = "10.47.255.10";
 
@@ -22,7 +22,7 @@ pub(crate) fn wait_doctor(host: &Host, parts: &[&str]) -> Result<()> {
 }
 
 /// Runs this machine's keepalived in the network namespace of the container `lb`.
-fn keepalived(engine: &Engine<'_>, interface: &str, priority: u8) -> Result<Background> {
+fn keepalived(engine: &Engine<'_>, interface: &str, priority: u8) -> Result<BackgroundProcess> {
     let dir = directory(engine.host())?.display().to_string();
     let config = format!(
         "vrrp_instance lb {{\n interface {interface}\n virtual_router_id 7\n priority {priority}\n advert_int 1\n \
@@ -34,7 +34,7 @@ fn keepalived(engine: &Engine<'_>, interface: &str, priority: u8) -> Result<Back
         "exec nsenter --net --target $(docker inspect --format '{{{{.State.Pid}}}}' lb) keepalived --vrrp --dont-fork \
          --log-console --no-syslog -f {dir}/keepalived.conf --pid {dir}/keepalived.pid --vrrp_pid {dir}/vrrp.pid"
     );
-    Background::start(engine.command("sh")?.args(["-c", &script]))
+    BackgroundProcess::start(engine.command("sh")?.args(["-c", &script]))
 }
 
 /// Waits until the client reaches the floating address at the container `lb` of this engine.
@@ -143,7 +143,8 @@ fn a_network_includes_no_address_of_another_container() {
         let own = first.attach(&router, &["--allow-source=10.32.0.0/12,fd00:7::/48"])?;
 
         let sh = |container: &Container, script: &str| container.exec(&["sh", "-ec", script])?.ok();
-        // The server counts the requests, because its replies may go to the rightful owner of an address.
+        // The server counts the requests, because its replies may go to the rightful owner of an
+        // address.
         let arrives = |from: &str| -> Result<bool> {
             let count = || sh(&server, "awk '/^Icmp: [0-9]/ {print $10}' /proc/net/snmp");
             let before = count()?;

@@ -52,7 +52,8 @@ fn encapsulated_packets(host: &Host) -> Result<f64> {
         .context("the metric does not exist")
 }
 
-/// Returns the number of packets that sleeve has carried in one direction between this host and the second.
+/// Returns the number of packets that sleeve has carried in one direction between this host and the
+/// second.
 fn sleeve_packets(host: &Host, direction: &str) -> Result<Option<f64>> {
     let direction = format!("direction=\"{direction}\"");
     let parts = [
@@ -132,7 +133,8 @@ fn status_pages_json_metrics_and_watch() {
             let mode = std::fs::metadata(socket)?.permissions().mode();
             ensure!(mode & 0o777 == 0o660, "{mode:o}");
 
-            // Packets on both overlays are counted. On sleeve, probes are sent even without traffic.
+            // Packets on both overlays are counted. On sleeve, probes are sent even without
+            // traffic.
             let (here, _) = first.attached("here")?;
             let (there_container, there) = second.attached("there")?;
             here.wait_ping(there)?;
@@ -165,7 +167,8 @@ fn status_pages_json_metrics_and_watch() {
                 Ok((gossip > 0.0 && round_trip.is_some_and(|s| s > 0.0 && s < 10.0)).then_some(()))
             })?;
 
-            // `--watch` prints the page repeatedly until Ctrl-C, without escape sequences if the output is not a terminal.
+            // `--watch` prints the page repeatedly until Ctrl-C, without escape sequences if the
+            // output is not a terminal.
             let watch = first.spawn(&["weave-ctl", "status", "connections", "--watch=0.1"])?;
             wait_for("three printed pages", LIMIT, || {
                 let pages = watch.printed()?.matches(" established ").count();
@@ -181,8 +184,8 @@ fn status_pages_json_metrics_and_watch() {
         });
 }
 
-/// Returns the traffic between the first and the second host on the fast path: packets and bytes received, packets and
-/// bytes sent.
+/// Returns the traffic between the first and the second host on the fast path: packets and bytes
+/// received, packets and bytes sent.
 fn fastdp_traffic(host: &Host) -> Result<[f64; 4]> {
     let mut numbers = [0.0; 4];
     let names = [
@@ -205,7 +208,8 @@ fn fits_five_pings(packets: f64, bytes: f64) -> bool {
     packets >= 5.0 && (5210.0..9000.0).contains(&bytes)
 }
 
-/// Checks that the metrics of the fast path grow by the size of pings and of a TCP transfer to `address`.
+/// Checks that the metrics of the fast path grow by the size of pings and of a TCP transfer to
+/// `address`.
 fn check_traffic_metrics(
     hosts: [&Host; 2],
     ends: [&Container; 2],
@@ -213,8 +217,8 @@ fn check_traffic_metrics(
 ) -> Result<()> {
     let [first, second] = hosts;
     let address_text = address.to_string();
-    // The limits allow for ARP and IPv6 packets, but not for counting packets twice. The check is repeated, because a
-    // busy machine may lose heartbeats, so that some packets use sleeve.
+    // The limits allow for ARP and IPv6 packets, but not for counting packets twice. The check is
+    // repeated, because a busy machine may lose heartbeats, so that some packets use sleeve.
     wait_for("the bytes of five pings in the metrics", LIMIT, || {
         let before = fastdp_traffic(first)?;
         ends[0]
@@ -364,8 +368,9 @@ fn ip(namespace: &str, args: String) -> Result<String> {
     netns::ip(&words)
 }
 
-/// Checks who may use the HTTP API if it listens on the wildcard address `any`. `exposed` is the bridge's address,
-/// `foreign` is outside the range of containers, and `near1` and `near2` are underlay addresses within that range.
+/// Checks who may use the HTTP API if it listens on the wildcard address `any`. `exposed` is the
+/// bridge's address, `foreign` is outside the range of containers, and `near1` and `near2` are
+/// underlay addresses within that range.
 fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, near2]: [&str; 4]) {
     let address_of = |cidr: &str| weave_types::address::parse(cidr).map(|cidr| cidr.ip());
     Plan::mesh(2)
@@ -412,7 +417,8 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
                 format!("route add {host} via {bridge} src {foreign}"),
             )?;
 
-            // The container may read only the metrics, whichever address it connects to. The host may use the API.
+            // The container may read only the metrics, whichever address it connects to. The host
+            // may use the API.
             for (address, target) in [(bridge, "the bridge"), (host, "the host's own address")] {
                 for port in [CONTROL, STATUS] {
                     let (status, body) = get(container.netns(), address, port, "/status")?;
@@ -437,7 +443,8 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
             let (status, body) = get(second.netns(), host, STATUS, "/status")?;
             ensure!(status == 200, "request from another host: {status} {body}");
 
-            // A host whose underlay address is within the range of containers is not mistaken for a container.
+            // A host whose underlay address is within the range of containers is not mistaken for a
+            // container.
             for (host, address) in [(first, near1), (second, near2)] {
                 ip(
                     host.netns(),

@@ -6,15 +6,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{check_no_loss, wait_answers};
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, target_dir};
-use weave_tests::process::{Background, LIMIT, wait_for};
-use weave_tests::traffic::Stream;
+use weave_tests::process::{BackgroundProcess, LIMIT, wait_for};
+use weave_tests::traffic::NumberedTcpStream;
 
-fn start_ping(from: &Container, to: Ipv4Addr) -> Result<Background> {
+fn start_ping(from: &Container, to: Ipv4Addr) -> Result<BackgroundProcess> {
     from.spawn(&["ping", "-n", "-i", "0.05", &to.to_string()])
 }
 
-/// Waits until both hosts use the fast path. A new connection may begin on sleeve, whose traffic stops when the daemon
-/// ends.
+/// Waits until both hosts use the fast path. A new connection may begin on sleeve, whose traffic
+/// stops when the daemon ends.
 fn wait_fast_path(first: &Host, second: &Host) -> Result<()> {
     first.wait_connections(1, "established unencrypted fastdp")?;
     second.wait_connections(1, "established unencrypted fastdp")
@@ -33,7 +33,7 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
 
         // Pings and a TCP stream continue while both daemons are dead.
         let ping = start_ping(&client, address)?;
-        let stream = Stream::start(client.netns(), server.netns(), address)?;
+        let stream = NumberedTcpStream::start(client.netns(), server.netns(), address)?;
         wait_answers(&ping, 10)?;
         first.kill_daemon()?;
         second.kill_daemon()?;
@@ -128,7 +128,8 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
             name_line(first)?
         );
 
-        // The existing container keeps its connectivity and its address, which is not allocated again.
+        // The existing container keeps its connectivity and its address, which is not allocated
+        // again.
         client.wait_ping(address)?;
         ensure!(
             first.attach(&client, &[])? == [own],
@@ -253,7 +254,7 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
                 "h1",
             ])
             .env("NOTIFY_SOCKET", &path);
-        let daemon = Background::start(&mut command)?;
+        let daemon = BackgroundProcess::start(&mut command)?;
 
         let mut message = [0; 4096];
         let length = socket
@@ -271,7 +272,8 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
     });
 }
 
-/// `WEAVE_ATTACH=clsact` attaches the BPF programs as tc filters, as on kernels without tcx (before Linux 6.6).
+/// `WEAVE_ATTACH=clsact` attaches the BPF programs as tc filters, as on kernels without tcx (before
+/// Linux 6.6).
 #[test]
 #[ignore = "needs root"]
 fn the_fast_path_works_without_tcx() {
@@ -292,7 +294,8 @@ fn the_fast_path_works_without_tcx() {
             let status = first.weave(&["status"])?.ok()?;
             ensure!(status.contains("Attach: clsact"), "{status}");
 
-            // The filters outlive the daemon, and a new daemon replaces them without losing a packet.
+            // The filters outlive the daemon, and a new daemon replaces them without losing a
+            // packet.
             let ping = start_ping(&client, target)?;
             wait_answers(&ping, 5)?;
             wait_fast_path(first, second)?;
@@ -325,7 +328,8 @@ fn the_fast_path_works_without_tcx() {
         });
 }
 
-/// Simulates a rolling upgrade: each daemon in turn is stopped with `--keep-traffic` and launched again.
+/// Simulates a rolling upgrade: each daemon in turn is stopped with `--keep-traffic` and launched
+/// again.
 #[test]
 #[ignore = "needs root"]
 fn an_upgrade_loses_no_packets() {

@@ -1,5 +1,5 @@
-//! The service units in contrib/systemd with a real systemd and Docker: readiness, permissions, restart after a crash,
-//! stop, and reset.
+//! The service units in contrib/systemd with a real systemd and Docker: readiness, permissions,
+//! restart after a crash, stop, and reset.
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::engine::need;
@@ -40,7 +40,8 @@ fn wait_ping(systemd: &Systemd<'_>, container: &str, target: &str) -> Result<()>
     .map(drop)
 }
 
-/// Waits for Docker's network `weave`. The service reports readiness without it if Docker needs more than a second.
+/// Waits for Docker's network `weave`. The service reports readiness without it if Docker needs
+/// more than a second.
 fn wait_network(systemd: &Systemd<'_>) -> Result<()> {
     wait_for("the Docker network weave", LIMIT, || {
         docker(systemd, &["network", "inspect", "weave"])?
@@ -66,7 +67,8 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
         "{shown}"
     );
 
-    // Containers attached by the proxy (`held`), the plugin (`networked`) and `weave attach` (`plain`) can communicate.
+    // Containers attached by the proxy (`held`), the plugin (`networked`) and `weave attach`
+    // (`plain`) can communicate.
     let held = [
         PROXY,
         "run",
@@ -112,7 +114,8 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     let status = systemd.weave(&["status"])?.ok()?;
     ensure!(status.contains("Program: loaded"), "{status}");
 
-    // The log contains no refused operation. First letters are omitted to match both upper and lower case.
+    // The log contains no refused operation. First letters are omitted to match both upper and
+    // lower case.
     let log = systemd.log()?;
     ensure!(log.contains("Our name is"), "{log}");
     for refusal in [
@@ -124,8 +127,8 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
         ensure!(!log.contains(refusal), "{log}");
     }
 
-    // A container that cannot be attached (its address lacks a prefix length) is killed. `docker run` exits with 125
-    // for errors of the Docker daemon.
+    // A container that cannot be attached (its address lacks a prefix length) is killed. `docker
+    // run` exits with 125 for errors of the Docker daemon.
     let bad = [
         PROXY,
         "run",
@@ -149,7 +152,8 @@ fn has_restarted(systemd: &Systemd<'_>, old_pid: &str) -> Result<bool> {
     Ok(pid != "0" && pid != old_pid && service_state(systemd)? == "active")
 }
 
-/// Returns the addresses of `held` in the output of `weave ps`, whose columns are short ID, MAC address, addresses.
+/// Returns the addresses of `held` in the output of `weave ps`, whose columns are short ID, MAC
+/// address, addresses.
 fn addresses_of_held(systemd: &Systemd<'_>, summary: &str) -> Result<Vec<String>> {
     let id = docker(systemd, &["inspect", "--format", "{{.Id}}", "held"])?.ok()?;
     let line = summary
@@ -190,8 +194,9 @@ fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
     })
 }
 
-/// Checks that the daemon keeps working when only the standby process is replaced, as after an upgrade. They share their
-/// sockets, and with them the flag `O_NONBLOCK`, which systemd sets or clears when it starts a process.
+/// Checks that the daemon keeps working when only the standby process is replaced, as after an
+/// upgrade. They share their sockets, and with them the flag `O_NONBLOCK`, which systemd sets or
+/// clears when it starts a process.
 fn check_standby_restart(systemd: &Systemd<'_>) -> Result<()> {
     let daemon = systemd.property("weave", "MainPID")?;
     let standby = systemd.property("weave-standby", "MainPID")?;
@@ -261,7 +266,8 @@ fn check_disabled(systemd: &Systemd<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `stop` and `reset` work as expected, and that Docker is never blocked by the plugin's sockets.
+/// Checks that `stop` and `reset` work as expected, and that Docker is never blocked by the
+/// plugin's sockets.
 fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
     systemd.systemctl(&["stop", "weave"])?;
     ensure!(service_state(systemd)? == "inactive");
@@ -387,7 +393,8 @@ fn docker_starts_although_weave_cannot() {
         systemd.sh("systemctl start --no-block weave; systemctl start docker")?;
         ensure!(running()? == "bridge\n", "{}", running()?);
 
-        // A refused start undoes `docker stop` for Docker 28, but not for 20.10. weave follows the engine.
+        // A refused start undoes `docker stop` for Docker 28, but not for 20.10. weave follows the
+        // engine.
         ensure!(!docker(&systemd, &["start", "retried"])?.success());
         let record = systemd.sh("cat /var/lib/docker/containers/$(docker inspect --format '{{.Id}}' retried)/config.v2.json")?;
         let expected = if record.contains(r#""HasBeenManuallyStopped":true"#) {
@@ -396,7 +403,8 @@ fn docker_starts_although_weave_cannot() {
             "bridge kept retried sidecar weave\n"
         };
 
-        // Once weave runs, it starts the containers that Docker has given up on. A hung standby process doesn't prevent that.
+        // Once weave runs, it starts the containers that Docker has given up on. A hung standby
+        // process doesn't prevent that.
         systemd.sh("kill -STOP $(cat /run/weave/weave-standby.pid); cd /var/lib/weave; mv backup weave.redb")?;
         wait_for("all containers to run", LIMIT, || {
             let errors = "docker ps --all --quiet | xargs docker inspect --format '{{.Name}}: {{.State.Status}} {{.State.Error}}'";
@@ -528,7 +536,8 @@ fn weave_launch_starts_the_systemd_service() {
         let systemd = Systemd::boot(lab.host(1)?)?;
         check_launch_command(&systemd, "c1")?;
 
-        // `weave launch` also works on a host where the units are not installed, and leaves no unit files behind.
+        // `weave launch` also works on a host where the units are not installed, and leaves no unit
+        // files behind.
         let units = "rm /etc/systemd/system/weave*; systemctl daemon-reload";
         systemd.run(&["sh", "-c", units])?.ok()?;
         check_launch_command(&systemd, "c2")?;
@@ -572,7 +581,8 @@ fn the_first_container_can_follow_init_although_the_network_comes_late() {
         let systemd = Systemd::boot(lab.host(1)?)?;
         systemd.start_docker()?;
 
-        // The daemon creates Docker's network only with this lock, which it gets after it has reported readiness.
+        // The daemon creates Docker's network only with this lock, which it gets after it has
+        // reported readiness.
         let hold_lock = "mkdir -p /run/weave; exec 9>/run/weave/weave-network.lock; flock 9
             { timeout 120 sh -c 'until systemctl is-active weave; do sleep 0.1; done' & } >/dev/null 2>&1";
         systemd.sh(hold_lock)?;
@@ -598,8 +608,9 @@ fn the_journal_knows_which_lines_are_warnings() {
     });
 }
 
-/// Programs that the daemon runs, directly or indirectly. Each must work within the restrictions of the service. The
-/// last one allocates memory in the way that some versions of Python's FFI library do for callbacks.
+/// Programs that the daemon runs, directly or indirectly. Each must work within the restrictions of
+/// the service. The last one allocates memory in the way that some versions of Python's FFI library
+/// do for callbacks.
 const PROGRAMS: [&str; 7] = [
     "nft add table ip probe",
     "nft delete table ip probe",

@@ -1,18 +1,18 @@
-//! Weave together with peers that use the mesh library of Weave Net, as packaged by Debian. Such a peer is called
-//! the guest here.
+//! Weave together with peers that use the mesh library of Weave Net, as packaged by Debian. Such a
+//! peer is called the guest here.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_ipam::message::State;
+use weave_ipam::message::IpamStateMessage;
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay};
-use weave_tests::mesh_peer::{MeshPeer, Status, established};
+use weave_tests::mesh_peer::{MeshPeer, MeshPeerStatus, established};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Returns the topology as the host's daemon sees it.
-fn daemon_status(host: &Host) -> Result<Status> {
+fn daemon_status(host: &Host) -> Result<MeshPeerStatus> {
     let report: serde_json::Value = serde_json::from_str(&host.weave(&["report"])?.ok()?)?;
     let router = report
         .get("Router")
@@ -21,7 +21,11 @@ fn daemon_status(host: &Host) -> Result<Status> {
 }
 
 /// Waits until the daemon's view of the topology satisfies `holds`, and returns it.
-fn wait_daemon(host: &Host, what: &str, holds: impl Fn(&Status) -> bool) -> Result<Status> {
+fn wait_daemon(
+    host: &Host,
+    what: &str,
+    holds: impl Fn(&MeshPeerStatus) -> bool,
+) -> Result<MeshPeerStatus> {
     wait_for(&format!("{what}, on {}", host.name()), LIMIT, || {
         let status = daemon_status(host)?;
         ensure!(holds(&status), "{status:?}");
@@ -30,7 +34,7 @@ fn wait_daemon(host: &Host, what: &str, holds: impl Fn(&Status) -> bool) -> Resu
 }
 
 /// Returns whether the topology has `peers` peers, each with `connections` established connections.
-fn is_complete(status: &Status, peers: usize, connections: usize) -> bool {
+fn is_complete(status: &MeshPeerStatus, peers: usize, connections: usize) -> bool {
     let whole = status
         .peers
         .iter()
@@ -45,18 +49,19 @@ fn range_start_and_owner(entry: &serde_json::Value) -> Option<(String, String)> 
 }
 
 /// Returns whether the topology has at least three peers, each with an established connection.
-fn all_connected(status: &Status) -> bool {
+fn all_connected(status: &MeshPeerStatus) -> bool {
     status.peers.len() >= 3 && status.peers.iter().all(|peer| established(peer) > 0)
 }
 
-fn has_refused_connection(status: &Status) -> bool {
+fn has_refused_connection(status: &MeshPeerStatus) -> bool {
     let attempts = status.connections.as_deref().unwrap_or_default();
     attempts
         .iter()
         .any(|attempt| ["failed", "retrying"].contains(&attempt.state.as_str()))
 }
 
-/// Checks that `peer` has received exactly one message of the kind `how`, with this source and text.
+/// Checks that `peer` has received exactly one message of the kind `how`, with this source and
+/// text.
 fn check_received(how: &str, peer: &MeshPeer, source: &MeshPeer, text: &str) -> Result<()> {
     let messages = peer.received("test", how);
     let [message] = messages.as_slice() else {
@@ -85,7 +90,7 @@ fn ring_of(host: &Host) -> Result<BTreeSet<(String, String)>> {
 
 /// Returns the address ring in a gossip message, in the same form.
 fn ring_in(payload: &[u8]) -> Result<BTreeSet<(String, String)>> {
-    let ring = State::decode(payload)?
+    let ring = IpamStateMessage::decode(payload)?
         .ring
         .context("the message contains no address ring")?;
     let entries = ring.entries.iter();
@@ -94,7 +99,8 @@ fn ring_in(payload: &[u8]) -> Result<BTreeSet<(String, String)>> {
         .collect())
 }
 
-/// Checks that two daemons and a guest form one mesh, exchange gossip, and notice when the guest leaves.
+/// Checks that two daemons and a guest form one mesh, exchange gossip, and notice when the guest
+/// leaves.
 fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
     let [first, second, third] = lab.hosts() else {
         anyhow::bail!("the lab does not have three hosts")
@@ -111,7 +117,8 @@ fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
     first.launch(&["--ipalloc-init=consensus=2"])?;
     second.launch(&["--ipalloc-init=consensus=2", &address])?;
 
-    // All peers have the same topology. The second host and the guest have found each other by discovery.
+    // All peers have the same topology. The second host and the guest have found each other by
+    // discovery.
     guest.wait("three peers in a full mesh", |s| is_complete(s, 3, 2))?;
     for host in [first, second] {
         wait_daemon(host, "three peers in a full mesh", |s| is_complete(s, 3, 2))?;
@@ -345,13 +352,14 @@ fn a_restarted_mesh_library_peer_replaces_its_topology_entry() {
         guest.wait("three peers in a full mesh", |s| is_complete(s, 3, 2))?;
 
         let name = guest.name().to_owned();
-        let uid = |s: &Status| s.peer(&name).map(|p| p.uid);
+        let uid = |s: &MeshPeerStatus| s.peer(&name).map(|p| p.uid);
         let before = wait_daemon(second, "a full mesh with the guest", |s| {
             is_complete(s, 3, 2)
         })
         .map(|s| uid(&s))?;
 
-        // The guest is killed while its link is down, so the daemons do not notice that its connections have ended.
+        // The guest is killed while its link is down, so the daemons do not notice that its
+        // connections have ended.
         lab.link(third, false)?;
         drop(guest);
         lab.link(third, true)?;
@@ -389,8 +397,8 @@ fn the_daemon_relays_unknown_gossip_channels() {
         )?;
         right.wait("both daemons", all_connected)?;
 
-        // A guest gossips the value of `-words` on the channel `test`, unknown to the daemons, when a neighbour
-        // connects.
+        // A guest gossips the value of `-words` on the channel `test`, unknown to the daemons, when
+        // a neighbour connects.
         let mut left = MeshPeer::start(
             first,
             &[
@@ -426,7 +434,8 @@ fn the_daemon_relays_unknown_gossip_channels() {
 #[test]
 #[ignore = "needs root, Weave Net's mesh library"]
 fn a_mesh_library_peer_relays_address_allocation() {
-    // Daemons are at both ends of the line, and between them a guest that does not know address allocation.
+    // Daemons are at both ends of the line, and between them a guest that does not know address
+    // allocation.
     Plan::line(3).without_keys().test("third-between", |lab| {
         let [left, middle, right] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
@@ -436,7 +445,8 @@ fn a_mesh_library_peer_relays_address_allocation() {
         for host in [left, right] {
             host.launch(&[mode, &middle.address_towards(host)?.to_string()])?;
         }
-        // The vote on the address ring, the ring itself, and requests for addresses must all be relayed.
+        // The vote on the address ring, the ring itself, and requests for addresses must all be
+        // relayed.
         let (_, left_address) = left.attached("c1")?;
         let (_, right_address) = right.attached("c2")?;
         ensure!(

@@ -1,5 +1,5 @@
-//! The transports to a neighbour (docs/reference/underlays.md): each is used only while heartbeats validate it, and never against the rules
-//! of the host's owner.
+//! The transports to a neighbour (docs/reference/underlays.md): each is used only while heartbeats
+//! validate it, and never against the rules of the host's owner.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,14 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, wait_answers};
-use weave_tests::lab::{Host, Lab, Link, MtuLimit, Nat, Options, Place, Plan, Wiring};
-use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::lab::{Host, HostPlacement, Lab, MtuLimit, Nat, Options, Plan, SiteLink, Wiring};
+use weave_tests::process::{BackgroundProcess, LIMIT, wait_for};
 use weave_tests::wiretap::{Wiretap, secret_pings};
 
 const BROKEN: &str = "no overlay works";
 
 /// Launches the hosts, and starts pings from the first container to the last.
-fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, Background)> {
+fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, BackgroundProcess)> {
     lab.launch_all(&[])?;
     let ends = attach_all(lab)?;
     let (near, far) = first_and_last(&ends)?;
@@ -182,7 +182,8 @@ fn decapsulated_frames(host: &Host) -> Result<u64> {
         .context("no counter of received frames")
 }
 
-/// Without a security association, the kernel drops all packets that an IPsec policy covers, so this test needs no ESP.
+/// Without a security association, the kernel drops all packets that an IPsec policy covers, so
+/// this test needs no ESP.
 #[test]
 #[ignore = "needs root"]
 fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
@@ -257,8 +258,8 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
         });
 }
 
-/// Returns whether a unicast and a multicast ping of the interface's full size are answered. ICMP errors that lower the
-/// size for the next try are allowed.
+/// Returns whether a unicast and a multicast ping of the interface's full size are answered. ICMP
+/// errors that lower the size for the next try are allowed.
 fn reaches(from: &Endpoint, to: &Endpoint) -> Result<bool> {
     let script = format!(
         "size=$(($(ip -o link show ethwe | grep -o 'mtu [0-9]*' | cut -c5-) - 28))
@@ -274,8 +275,8 @@ fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Returns the seed, which `WEAVE_UNDERLAY_SEED` selects, and the time for a step. On a quiet machine,
-/// `WEAVE_UNDERLAY_SECONDS=3` holds each step to that time.
+/// Returns the seed, which `WEAVE_UNDERLAY_SEED` selects, and the time for a step. On a quiet
+/// machine, `WEAVE_UNDERLAY_SECONDS=3` holds each step to that time.
 fn seed_and_limit() -> (u64, Duration) {
     let limit = number_from_env("WEAVE_UNDERLAY_SECONDS").map_or(LIMIT, Duration::from_secs);
     (number_from_env("WEAVE_UNDERLAY_SEED").unwrap_or(35), limit)
@@ -315,7 +316,7 @@ fn containers_reach_each_other_on_every_underlay() {
                 Some(MtuLimit::WithIcmp(1400)),
             ];
             let wiring = Wiring {
-                link: *[Link::Ethernet, Link::Tun, Link::Tap]
+                link: *[SiteLink::Ethernet, SiteLink::Tun, SiteLink::Tap]
                     .choose(&mut rng)
                     .context("no link")?,
                 bridged: rng.random_bool(0.3),
@@ -349,11 +350,12 @@ fn containers_reach_each_other_on_every_underlay() {
     });
 }
 
-/// Both hosts are behind NAT, and a third relays. Each step gives one of them another kind of router, with a new address.
+/// Both hosts are behind NAT, and a third relays. Each step gives one of them another kind of
+/// router, with a new address.
 #[test]
 #[ignore = "needs root"]
 fn containers_reach_each_other_on_every_underlay_with_nat() {
-    use Place::{Bare, Filtering, NoUdp, PortChanging, Public, TwoRouters};
+    use HostPlacement::{Bare, Filtering, NoUdp, PortChanging, Public, TwoRouters};
     let (seed, limit) = seed_and_limit();
     let plan = Plan::mesh(3);
     plan.test("underlays-nat", |lab: &Lab| {

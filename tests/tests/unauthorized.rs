@@ -1,4 +1,5 @@
-//! Other machines and unprivileged users cannot block the daemon with many connections or incomplete messages.
+//! Other machines and unprivileged users cannot block the daemon with many connections or
+//! incomplete messages.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use weave_mesh::handshake::{FLAG_PLAIN, Features, HEADER};
+use weave_mesh::handshake::{FLAG_PLAIN, HEADER, PeerFeatures};
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_types::name::PeerName;
@@ -46,7 +47,7 @@ fn connect_from_all(from: &Host, to: Ipv4Addr, each: usize) -> Result<Vec<TcpStr
 
 /// Returns everything that a peer sends before its first message: header and features.
 fn handshake_bytes(number: u64) -> Result<Vec<u8>> {
-    let features = Features {
+    let features = PeerFeatures {
         name: PeerName::from_u64(0x0300_0000_0000 + number).context("the peer name is invalid")?,
         nickname: "stranger".to_owned(),
         uid: number,
@@ -92,7 +93,8 @@ fn peers_with_a_password_can_connect_during_an_attack_from_another_machine() {
     check_attack(Options::new().password("correct horse battery staple"));
 }
 
-/// Returns the remote address and port of the connection to `peer`. A new connection would have another port.
+/// Returns the remote address and port of the connection to `peer`. A new connection would have
+/// another port.
 fn remote_address(host: &Host, peer: &Host) -> Result<Option<String>> {
     let line = host.wait_connection_to(peer, &["established"])?;
     Ok(line.split(' ').nth(1).map(str::to_owned))
@@ -118,8 +120,8 @@ fn check_attack(options: Options) {
             let known = remote_address(first, second)?;
             let before = memory(first)?;
 
-            // Memory stays bounded when the attacker opens more connections than the limit for peers, and sends an
-            // incomplete large message on each.
+            // Memory stays bounded when the attacker opens more connections than the limit for
+            // peers, and sends an incomplete large message on each.
             let mut streams = connect_from_all(attacker, to, 2)?;
             // 4 is the tag of a gossip message.
             let message = vec![4; MESSAGE as usize - 1];
@@ -139,8 +141,9 @@ fn check_attack(options: Options) {
                 streams.len()
             );
 
-            // Real peers can connect and reconnect while the attacker repeatedly opens more connections than the limit for
-            // handshakes. One in eight completes the handshake and counts as a peer; the others stall after the header.
+            // Real peers can connect and reconnect while the attacker repeatedly opens more
+            // connections than the limit for handshakes. One in eight completes the handshake and
+            // counts as a peer; the others stall after the header.
             let done = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 let attack = scope.spawn(|| -> Result<()> {
@@ -238,7 +241,8 @@ fn unprivileged_users_can_only_read_the_status() {
             "{refused}"
         );
 
-        // The API still responds while more connections than its limit are open with incomplete requests.
+        // The API still responds while more connections than its limit are open with incomplete
+        // requests.
         let idle = netns::inside(host.netns(), || {
             (0..1100)
                 .map(|_| begin_request())
@@ -252,8 +256,8 @@ fn unprivileged_users_can_only_read_the_status() {
     });
 }
 
-/// Program of an unprivileged user. It occupies all of weave's ports and its lock file, poses as the daemon, and prints
-/// whatever it is told.
+/// Program of an unprivileged user. It occupies all of weave's ports and its lock file, poses as
+/// the daemon, and prints whatever it is told.
 const SQUATTER: &str = r#"
 import fcntl, os, socket
 lock = open(os.environ["WEAVE_RUN_DIR"] + "/weave.lock")

@@ -1,4 +1,5 @@
-//! Hosts that reach each other over IPv6, and hosts of which some have only IPv4 and some only IPv6.
+//! Hosts that reach each other over IPv6, and hosts of which some have only IPv4 and some only
+//! IPv6.
 
 use std::fs;
 
@@ -13,7 +14,8 @@ const BULK: usize = 8 << 20;
 const FAST: &str = "established unencrypted fastdp";
 const SLEEVE: &str = "established unencrypted sleeve";
 
-/// The second host has two interfaces, so that only the zone identifies the link of a link-local address.
+/// The second host has two interfaces, so that only the zone identifies the link of a link-local
+/// address.
 #[test]
 #[ignore = "needs root"]
 fn hosts_connect_by_link_local_addresses() {
@@ -75,7 +77,8 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
         wait_broadcast_answers(&ends, 0)?;
         wait_large_ping(&first.container, implied_ipv6(last.ip))?;
 
-        // No host dials addresses of a family that it lacks, until it gets one. Addresses of the bridge do not count.
+        // No host dials addresses of a family that it lacks, until it gets one. Addresses of the
+        // bridge do not count.
         for host in [lab.host(1)?, lab.host(3)?] {
             host.weave(&["expose"])?.ok()?;
             wait_all_pings(&ends)?;
@@ -90,7 +93,8 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
     });
 }
 
-/// The first host has a private `/etc/hosts`, which gives the second host an IPv6 and an IPv4 address.
+/// The first host has a private `/etc/hosts`, which gives the second host an IPv6 and an IPv4
+/// address.
 #[test]
 #[ignore = "needs root"]
 fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
@@ -162,7 +166,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
             // 1412 = 1500 - 50 (VXLAN over IPv4) - 34 (ESP), the default overlay MTU.
             first.wait_connection_to(second, &[FAST, "mtu=1392"])?;
 
-            // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70 (VXLAN over IPv6).
+            // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70
+            // (VXLAN over IPv6).
             let (near, far) = first_and_last(&ends)?;
             let _traffic = keep_busy(near, far)?;
             let _block = lab.drop_longer_than(1400)?;

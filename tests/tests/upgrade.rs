@@ -7,7 +7,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weave_mesh::handshake::{DIALECT, Features};
+use weave_mesh::handshake::{DIALECT, PeerFeatures};
 use weave_store::VERSION;
 use weave_tests::hostile::stranger_features;
 use weave_tests::lab::{Host, Lab, Plan, netns};
@@ -57,7 +57,7 @@ fn a_peer_of_another_dialect_is_refused() {
 
         let gets_gossip = async |dialect: &str| {
             let extra = [("Implementation", "weave-ctl"), (DIALECT.0, dialect)];
-            let features = Features {
+            let features = PeerFeatures {
                 extra: extra
                     .map(|(key, value)| (key.to_owned(), value.to_owned()))
                     .into(),
@@ -126,7 +126,8 @@ fn check_sample(host: &Host) -> Result<()> {
     })
 }
 
-/// Returns whether a part of a key belongs to a name or an ID. The colons of a peer name split it into bytes.
+/// Returns whether a part of a key belongs to a name or an ID. The colons of a peer name split it
+/// into bytes.
 fn is_name_part(part: &str) -> bool {
     let is_byte = part.len() == 2 && u8::from_str_radix(part, 16).is_ok();
     is_byte || (part.len() >= 8 && part.contains(char::is_numeric))
@@ -142,7 +143,8 @@ fn key_prefix(key: &str) -> String {
     parts.join(":")
 }
 
-/// Returns the path and type of each value. Keys with digits are names of things, of which only the prefix counts.
+/// Returns the path and type of each value. Keys with digits are names of things, of which only the
+/// prefix counts.
 fn shape(path: &str, value: &Value) -> BTreeSet<String> {
     let kind = match value {
         Value::Object(fields) => {

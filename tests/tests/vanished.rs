@@ -33,7 +33,8 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-range", "10.77.0.0/28"])?;
 
-        // This address is allocated through the API for an ID that names no container, and must never be released.
+        // This address is allocated through the API for an ID that names no container, and must
+        // never be released.
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", "/ip/by-hand", LIMIT)
         })?;
@@ -41,7 +42,8 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         let (away, _) = host.attached("away")?;
         let (stays, _) = host.attached("stays")?;
 
-        // This network namespace loses its name, but a process keeps the namespace and its interface.
+        // This network namespace loses its name, but a process keeps the namespace and its
+        // interface.
         let (hidden, _) = host.attached("hidden")?;
         let sleeper = hidden.spawn(&["sleep", "600"])?;
         netns::ip(&["netns", "del", hidden.netns()])?;
@@ -69,7 +71,8 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         ensure!(!host.weave(&["ps"])?.ok()?.contains(&format!(" {address}/")));
         drop(holder);
 
-        // `detach` also accepts the ID of a process that has ended, whose network namespace never had a name.
+        // `detach` also accepts the ID of a process that has ended, whose network namespace never
+        // had a name.
         let process = host.spawn(&["unshare", "--net", "sleep", "600"])?;
         let id = format!("pid:{}", process.pid());
         wait_for(
@@ -89,8 +92,8 @@ fn addresses_and_names_of_vanished_containers_are_released() {
             "detach printed {detached}, attach {address}"
         );
 
-        // Addresses are released without any command, whether the container ends while the daemon runs or while it does
-        // not.
+        // Addresses are released without any command, whether the container ends while the daemon
+        // runs or while it does not.
         let (second, _) = host.attached("second")?;
         host.weave(&["dns-add", &second.id(), "-h", "second.weave.local"])?
             .ok()?;
@@ -101,7 +104,8 @@ fn addresses_and_names_of_vanished_containers_are_released() {
             .ok()?;
         netns::destroy(second.netns())?;
 
-        // Simulate an `attach` that was killed before it created an interface, for a container that has ended since.
+        // Simulate an `attach` that was killed before it created an interface, for a container that
+        // has ended since.
         let interrupted = "netns:interrupted";
         netns::inside(host.netns(), || {
             load::request(
@@ -116,7 +120,8 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         let (pod, _) = Runtime::new(host)?.attached("pod")?;
         netns::destroy(pod.netns())?;
 
-        // An address requested through the API stays allocated while its container exists, even without an interface.
+        // An address requested through the API stays allocated while its container exists, even
+        // without an interface.
         let held = host.container("held")?;
         let path = format!("/ip/{}", held.id());
         netns::inside(host.netns(), || {

@@ -1,5 +1,6 @@
-//! Counters of who talks to whom (control.md 9.2). A *flow aggregate* is all traffic between a container and one address at one
-//! server port. It has no client port, so any number of connections is one entry.
+//! Counters of who talks to whom (control.md 9.2). A *flow aggregate* is all traffic between a
+//! container and one address at one server port. It has no client port, so any number of
+//! connections is one entry.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -36,8 +37,9 @@ impl AggregateKey {
     /// Network policy has dropped the packets at this port.
     pub const DENIED: u8 = 2;
 
-    /// Returns the key of `AGGR_QUOTAS`, whose upper 24 bits are the interface index. A port has a quota for each role and
-    /// verdict. As a server it has 64 of them, among which its clients are spread, so that one of them cannot fill all.
+    /// Returns the key of `AGGR_QUOTAS`, whose upper 24 bits are the interface index. A port has a
+    /// quota for each role and verdict. As a server it has 64 of them, among which its clients are
+    /// spread, so that one of them cannot fill all.
     #[must_use]
     #[inline(always)]
     pub const fn quota(&self) -> u32 {
@@ -72,9 +74,11 @@ impl AggregateKey {
 pub struct AggregateCounts {
     /// Number of attempts to connect: TCP SYNs, and first packets of other flows.
     pub connections: u64,
-    /// Number of sampled packets from the client. Each active flow is sampled at least once in ten seconds.
+    /// Number of sampled packets from the client. Each active flow is sampled at least once in ten
+    /// seconds.
     pub samples: u32,
-    /// The same for the server's packets, including its first answer in each flow. Simultaneous ones may count as one.
+    /// The same for the server's packets, including its first answer in each flow. Simultaneous
+    /// ones may count as one.
     pub accepted: u32,
     /// Length of the frames in both directions, counted only while `WATCHED` is set.
     pub bytes: u64,

@@ -1,5 +1,5 @@
-//! Rules that bind addresses to hosts in a cluster with host keys (wire.md 13.11). The BPF programs and sleeve's threads
-//! both apply them, each with its own [`Frame`] and [`Table`].
+//! Rules that bind addresses to hosts in a cluster with host keys (wire.md 13.11). The BPF programs
+//! and sleeve's threads both apply them, each with its own [`Frame`] and [`AllowedTable`].
 
 use bytemuck::{Pod, Zeroable};
 
@@ -13,7 +13,8 @@ pub const MAX_PREFIXES: u32 = 1 << 17;
 const UNSPECIFIED: Ipv6 = [0; 2];
 /// Number of VLAN tags that are skipped. A frame with more is invalid.
 const MAX_TAGS: usize = 3;
-/// A neighbour discovery message with this many options or more is invalid. Ordinary ones have at most two.
+/// A neighbour discovery message with this many options or more is invalid. Ordinary ones have at
+/// most two.
 const MAX_OPTIONS: usize = 4;
 
 // Lengths of headers, in bytes.
@@ -45,13 +46,14 @@ const DISCOVERY_HOP_LIMIT: u8 = 255;
 /// Key of `ALLOWED`. Prefix lengths count from the start of `space`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
-pub struct Key {
-    /// [`Key::HOLDERS`]; or [`Key::GRANTS`] or [`Key::HIDDEN`], plus a short ID.
+pub struct AllowedKey {
+    /// [`AllowedKey::HOLDERS`]; or [`AllowedKey::GRANTS`] or [`AllowedKey::HIDDEN`], plus a short
+    /// ID.
     space: u64,
     ip: Ipv6,
 }
 
-impl Key {
+impl AllowedKey {
     /// Key space of the host that gets the packets for each prefix, and of the broadcast addresses.
     pub const HOLDERS: u32 = 1 << 16;
     /// Key space of the prefixes that a host has been granted.
@@ -61,7 +63,8 @@ impl Key {
     /// Length of a key, in bits.
     pub const BITS: u32 = 8 * size_of::<Self>() as u32;
 
-    /// Returns the key of an address. The families have separate spaces, so that `::/0` covers no IPv4 address.
+    /// Returns the key of an address. The families have separate spaces, so that `::/0` covers no
+    /// IPv4 address.
     #[must_use]
     #[inline(always)]
     pub fn new(space: u32, ip: Ipv6) -> Self {
@@ -75,14 +78,16 @@ impl Key {
 /// Value of `ALLOWED`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
-pub struct Entry {
-    /// Peer name of the host. Only the next daemon reads it, which does not know the short IDs at first.
+pub struct AllowedEntry {
+    /// Peer name of the host. Only the next daemon reads it, which does not know the short IDs at
+    /// first.
     pub name: [u8; 6],
-    /// [`Entry::HOST`] with the host's short ID, [`Entry::OWNER`], [`Entry::BROADCAST`].
+    /// [`AllowedEntry::HOST`] with the host's short ID, [`AllowedEntry::OWNER`],
+    /// [`AllowedEntry::BROADCAST`].
     pub value: u16,
 }
 
-impl Entry {
+impl AllowedEntry {
     /// Bits of the short ID.
     pub const SHORT_ID: u16 = 0xfff;
     /// The entry names a host.
@@ -93,7 +98,7 @@ impl Entry {
     pub const BROADCAST: u16 = 1 << 14;
 }
 
-crate::map_types!(Key, Entry);
+crate::map_types!(AllowedKey, AllowedEntry);
 
 /// Bytes of an Ethernet frame.
 pub trait Frame {
@@ -110,7 +115,7 @@ impl Frame for [u8] {
 }
 
 /// Addresses that each host may use.
-pub trait Table {
+pub trait AllowedTable {
     /// Identifier of a host.
     type Host: Copy;
 
@@ -129,7 +134,7 @@ pub trait Table {
 /// Content of a frame, as far as the rules differ.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Kind {
+enum FrameContent {
     /// Unreadable, or with a MAC address in its payload that is not the sender's.
     #[default]
     Invalid,
@@ -161,7 +166,7 @@ pub enum Admission {
 
 /// Where a frame that leaves this host is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route<Host> {
+pub enum FrameRoute<Host> {
     /// As without host keys: to the host of the destination MAC address, or else to all.
     ByMac,
     /// To this host alone.
@@ -170,8 +175,8 @@ pub enum Route<Host> {
     Refused,
 }
 
-/// Hosts that need an ARP or neighbour discovery message with a group MAC address. Such a message changes neighbour caches, so
-/// its origin sends each copy itself, even in a partial mesh.
+/// Hosts that need an ARP or neighbour discovery message with a group MAC address. Such a message
+/// changes neighbour caches, so its origin sends each copy itself, even in a partial mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
     /// The message is a request, for the hosts that may use this address.
@@ -184,19 +189,19 @@ pub enum Audience {
 
 /// Weight of a frame's claim to its source MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Authority {
+pub enum MacAuthority {
     /// The cluster has no host keys.
     Unchecked,
     /// The frame is a flood that another host has passed on, so its origin is not authenticated.
     Relayed,
     /// The frame comes from its origin.
     Direct,
-    /// The frame comes from its origin, and was admitted by a grant. Only its MAC address tells which of the hosts with that
-    /// grant is using it.
+    /// The frame comes from its origin, and was admitted by a grant. Only its MAC address tells
+    /// which of the hosts with that grant is using it.
     Granted,
 }
 
-impl Authority {
+impl MacAuthority {
     /// Returns the authority of an admitted frame.
     #[must_use]
     #[inline(always)]
@@ -210,15 +215,16 @@ impl Authority {
         }
     }
 
-    /// Returns whether the frame may have a MAC address that was last seen on this host, and is no container's own.
+    /// Returns whether the frame may have a MAC address that was last seen on this host, and is no
+    /// container's own.
     #[must_use]
     #[inline(always)]
     pub fn takes_local(self) -> bool {
         matches!(self, Self::Unchecked | Self::Granted)
     }
 
-    /// Returns whether the frame moves a MAC address from another peer. `was_granted`: a frame with [`Self::Granted`] has
-    /// placed it there.
+    /// Returns whether the frame moves a MAC address from another peer. `was_granted`: a frame with
+    /// [`Self::Granted`] has placed it there.
     #[must_use]
     #[inline(always)]
     pub fn takes_remote(self, was_granted: bool) -> bool {
@@ -234,21 +240,22 @@ pub struct Packet {
     destination: Ipv6,
     /// Target of neighbour discovery.
     target: Ipv6,
-    kind: Kind,
+    kind: FrameContent,
     has_group_mac: bool,
 }
 
 impl Packet {
-    /// Replaces the contents by those of a frame. Returning a new value would need stack space in BPF.
+    /// Replaces the contents by those of a frame. Returning a new value would need stack space in
+    /// BPF.
     #[inline(always)]
     pub fn read(&mut self, frame: &(impl Frame + ?Sized)) {
         self.source = UNSPECIFIED;
         self.destination = UNSPECIFIED;
-        self.kind = self.read_frame(frame).unwrap_or(Kind::Invalid);
+        self.kind = self.read_frame(frame).unwrap_or(FrameContent::Invalid);
     }
 
     #[inline(always)]
-    fn read_frame(&mut self, frame: &(impl Frame + ?Sized)) -> Option<Kind> {
+    fn read_frame(&mut self, frame: &(impl Frame + ?Sized)) -> Option<FrameContent> {
         let [first, _, _, mac @ .., ether_type] = frame.read::<[u16; 7]>(0)?;
         self.has_group_mac = u16::from_be(first) & 0x100 != 0;
 
@@ -267,17 +274,17 @@ impl Packet {
                 let [source, destination] = frame.read::<[u32; 2]>(at + 12)?;
                 self.source = mapped(source);
                 self.destination = mapped(destination);
-                Some(Kind::Ip)
+                Some(FrameContent::Ip)
             }
             // No kernel accepts address lengths other than those of Ethernet and IPv4.
             ARP => {
                 self.source = mapped(frame.read(at + 14)?);
                 self.destination = mapped(frame.read(at + 24)?);
-                is_same_mac(frame.read(at + 8)?, mac).then_some(Kind::Arp)
+                is_same_mac(frame.read(at + 8)?, mac).then_some(FrameContent::Arp)
             }
             IPV6 => self.read_ipv6(frame, at, mac),
             _ if is_vlan(ether_type) => None,
-            _ => Some(Kind::Other),
+            _ => Some(FrameContent::Other),
         }
     }
 
@@ -287,7 +294,7 @@ impl Packet {
         frame: &(impl Frame + ?Sized),
         at: usize,
         mac: [u16; 3],
-    ) -> Option<Kind> {
+    ) -> Option<FrameContent> {
         let [start, a, b, c, d] = frame.read::<[u64; 5]>(at)?;
         self.source = [a, b];
         self.destination = [c, d];
@@ -297,17 +304,17 @@ impl Packet {
 
         let [.., next, hop_limit] = start.to_ne_bytes();
         if hop_limit != DISCOVERY_HOP_LIMIT {
-            return Some(Kind::Ip);
+            return Some(FrameContent::Ip);
         }
 
         let at = at + IPV6_LEN;
         match next {
             ICMPV6 => self.read_icmpv6(frame, at, mac),
             // Multicast DNS has this hop limit too.
-            FRAGMENT => (frame.read::<u8>(at)? == UDP).then_some(Kind::Ip),
+            FRAGMENT => (frame.read::<u8>(at)? == UDP).then_some(FrameContent::Ip),
             // These could hide neighbour discovery (RFC 7113).
             HOP_BY_HOP | ROUTING | DESTINATION => None,
-            _ => Some(Kind::Ip),
+            _ => Some(FrameContent::Ip),
         }
     }
 
@@ -317,17 +324,17 @@ impl Packet {
         frame: &(impl Frame + ?Sized),
         at: usize,
         mac: [u16; 3],
-    ) -> Option<Kind> {
+    ) -> Option<FrameContent> {
         let kind = match frame.read(at)? {
-            ROUTER_ADVERTISEMENT | REDIRECT => return Some(Kind::Router),
-            ROUTER_SOLICITATION => Kind::RouterSolicitation,
-            NEIGHBOUR_SOLICITATION if !is_unspecified(self.source) => Kind::Solicitation,
-            NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => Kind::Claim,
-            _ => return Some(Kind::Ip),
+            ROUTER_ADVERTISEMENT | REDIRECT => return Some(FrameContent::Router),
+            ROUTER_SOLICITATION => FrameContent::RouterSolicitation,
+            NEIGHBOUR_SOLICITATION if !is_unspecified(self.source) => FrameContent::Solicitation,
+            NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => FrameContent::Claim,
+            _ => return Some(FrameContent::Ip),
         };
 
         let mut options = at + ICMPV6_LEN;
-        if kind != Kind::RouterSolicitation {
+        if kind != FrameContent::RouterSolicitation {
             self.target = frame.read(options).filter(|target| !is_ipv4(*target))?;
             options += size_of::<Ipv6>();
         }
@@ -342,13 +349,14 @@ impl Packet {
         self.source
     }
 
-    /// Returns the address that a refused frame has claimed; zero if no grant would admit the frame.
+    /// Returns the address that a refused frame has claimed; zero if no grant would admit the
+    /// frame.
     #[must_use]
     #[inline(always)]
     pub fn claimed(&self) -> Ipv6 {
         match self.kind {
-            Kind::Invalid => UNSPECIFIED,
-            Kind::Claim => self.target,
+            FrameContent::Invalid => UNSPECIFIED,
+            FrameContent::Claim => self.target,
             _ => self.source,
         }
     }
@@ -357,7 +365,7 @@ impl Packet {
     #[must_use]
     #[inline(always)]
     pub fn addressee(&self) -> Option<Ipv6> {
-        let ip = if self.kind == Kind::Solicitation {
+        let ip = if self.kind == FrameContent::Solicitation {
             self.target
         } else {
             self.destination
@@ -365,10 +373,11 @@ impl Packet {
         let is_on_link =
             is_unspecified(ip) || is_multicast(ip) || (self.is_discovery() && is_link_local(ip));
 
-        (self.kind != Kind::Invalid && !self.has_group_mac && !is_on_link).then_some(ip)
+        (self.kind != FrameContent::Invalid && !self.has_group_mac && !is_on_link).then_some(ip)
     }
 
-    /// Returns the hosts that need the frame; `None` unless it is ARP or neighbour discovery with a group MAC address.
+    /// Returns the hosts that need the frame; `None` unless it is ARP or neighbour discovery with a
+    /// group MAC address.
     #[must_use]
     #[inline(always)]
     pub fn audience(&self) -> Option<Audience> {
@@ -377,63 +386,74 @@ impl Packet {
         }
 
         Some(match self.kind {
-            Kind::Invalid | Kind::Other | Kind::Ip => return None,
-            Kind::Arp if self.is_gratuitous() => Audience::Clients(self.source),
-            Kind::Arp => Audience::Holders(self.destination),
-            Kind::Claim if !is_unspecified(self.source) => Audience::Clients(self.target),
-            Kind::Claim | Kind::Solicitation => Audience::Holders(self.target),
+            FrameContent::Invalid | FrameContent::Other | FrameContent::Ip => return None,
+            FrameContent::Arp if self.is_gratuitous() => Audience::Clients(self.source),
+            FrameContent::Arp => Audience::Holders(self.destination),
+            FrameContent::Claim if !is_unspecified(self.source) => Audience::Clients(self.target),
+            FrameContent::Claim | FrameContent::Solicitation => Audience::Holders(self.target),
             // Routers have a grant for the link-local addresses.
-            Kind::RouterSolicitation => Audience::Holders(self.source),
-            Kind::Router => Audience::All,
+            FrameContent::RouterSolicitation => Audience::Holders(self.source),
+            FrameContent::Router => Audience::All,
         })
     }
 
-    /// Returns whether `origin` may have sent the frame. `is_relayed`: another host has passed it on, which only floods without
-    /// an [`Audience`] allow.
+    /// Returns whether `origin` may have sent the frame. `is_relayed`: another host has passed it
+    /// on, which only floods without an [`Audience`] allow.
     #[must_use]
     #[inline(always)]
-    pub fn admit<T: Table>(&self, table: &T, origin: T::Host, is_relayed: bool) -> Admission {
+    pub fn admit<T: AllowedTable>(
+        &self,
+        table: &T,
+        origin: T::Host,
+        is_relayed: bool,
+    ) -> Admission {
         let is_flood = self.is_flood(table);
         let may_be_relayed = is_flood && self.audience().is_none();
-        if self.kind == Kind::Invalid || (is_relayed && !may_be_relayed) {
+        if self.kind == FrameContent::Invalid || (is_relayed && !may_be_relayed) {
             return Admission::Refused;
         }
 
-        if self.kind == Kind::Other {
+        if self.kind == FrameContent::Other {
             return Admission::Anonymous;
         }
 
-        let may_be_anonymous = is_flood || self.kind == Kind::Arp || self.is_discovery();
+        let may_be_anonymous = is_flood || self.kind == FrameContent::Arp || self.is_discovery();
         let by_source = admit_address(table, origin, self.source, may_be_anonymous);
-        // Ports keep networks apart by source address. A granted address could belong to a router's client, so check the destination as well.
+        // Ports keep networks apart by source address. A granted address could belong to a router's
+        // client, so check the destination as well.
         if by_source == Admission::Granted && table.is_foreign(origin, self.destination) {
             return Admission::Refused;
         }
 
         match self.kind {
-            Kind::Router if by_source != Admission::Granted => Admission::Refused,
-            Kind::Claim if by_source != Admission::Refused => {
+            FrameContent::Router if by_source != Admission::Granted => Admission::Refused,
+            FrameContent::Claim if by_source != Admission::Refused => {
                 admit_address(table, origin, self.target, true)
             }
             _ => by_source,
         }
     }
 
-    /// Returns where to send a frame from this host. `by_mac` is the host at which its destination MAC address was learnt.
+    /// Returns where to send a frame from this host. `by_mac` is the host at which its destination
+    /// MAC address was learnt.
     #[must_use]
     #[inline(always)]
-    pub fn route<T: Table>(&self, table: &T, by_mac: Option<T::Host>) -> Route<T::Host> {
-        if self.kind == Kind::Invalid || (self.has_group_mac && !self.is_flood(table)) {
-            return Route::Refused;
+    pub fn route<T: AllowedTable>(
+        &self,
+        table: &T,
+        by_mac: Option<T::Host>,
+    ) -> FrameRoute<T::Host> {
+        if self.kind == FrameContent::Invalid || (self.has_group_mac && !self.is_flood(table)) {
+            return FrameRoute::Refused;
         }
         let Some(ip) = self.addressee() else {
-            return Route::ByMac;
+            return FrameRoute::ByMac;
         };
 
         let host = by_mac
             .filter(|host| table.owns(*host, ip) || table.is_granted(*host, ip))
             .or_else(|| table.holder(ip));
-        host.map_or(Route::Refused, Route::To)
+        host.map_or(FrameRoute::Refused, FrameRoute::To)
     }
 
     /// Returns whether an ARP message is aimed at no other address than its sender's.
@@ -445,21 +465,21 @@ impl Packet {
 
     #[inline(always)]
     fn is_discovery(&self) -> bool {
-        matches!(self.kind, Kind::Solicitation | Kind::Claim)
+        matches!(self.kind, FrameContent::Solicitation | FrameContent::Claim)
     }
 
     /// Returns whether the frame is for all hosts, and so may be read by all.
     #[inline(always)]
-    fn is_flood(&self, table: &impl Table) -> bool {
+    fn is_flood(&self, table: &impl AllowedTable) -> bool {
         self.has_group_mac
-            && (matches!(self.kind, Kind::Other | Kind::Arp)
+            && (matches!(self.kind, FrameContent::Other | FrameContent::Arp)
                 || is_multicast(self.destination)
                 || table.is_broadcast(self.destination))
     }
 }
 
 #[inline(always)]
-fn admit_address<T: Table>(
+fn admit_address<T: AllowedTable>(
     table: &T,
     host: T::Host,
     ip: Ipv6,
@@ -476,15 +496,16 @@ fn admit_address<T: Table>(
     }
 }
 
-/// Returns whether all options of neighbour discovery that have a MAC address have this one. Receivers believe the option,
-/// not the Ethernet header.
+/// Returns whether all options of neighbour discovery that have a MAC address have this one.
+/// Receivers believe the option, not the Ethernet header.
 #[inline(always)]
 fn names_only(frame: &(impl Frame + ?Sized), mut at: usize, mac: [u16; 3]) -> bool {
     const SOURCE_MAC: u8 = 1;
     const TARGET_MAC: u8 = 2;
 
     for _ in 0..MAX_OPTIONS {
-        // Receivers discard messages with incomplete options or ones of length zero (RFC 4861 section 4.6).
+        // Receivers discard messages with incomplete options or ones of length zero (RFC 4861
+        // section 4.6).
         let Some([start, named @ ..]) = frame.read::<[u16; 4]>(at) else {
             return true;
         };

@@ -35,7 +35,8 @@ counters! {
     local,
     /// Sent from a container to another peer in VXLAN, whose header the program wrote.
     encap,
-    /// Sent from a container to another peer through the VXLAN device: ARP, other frames that are not IP, fragments, ESP.
+    /// Sent from a container to another peer through the VXLAN device: ARP, other frames that are
+    /// not IP, fragments, ESP.
     encap_device,
     /// Passed from a container to the bridge.
     to_bridge,
@@ -61,15 +62,18 @@ counters! {
     flood_relay,
     /// Copies sent for floods.
     flood_copies,
-    /// Floods received from a neighbour other than the one in the spanning tree: delivered on this host only.
+    /// Floods received from a neighbour other than the one in the spanning tree: delivered on this
+    /// host only.
     flood_astray,
     /// Copies of floods not sent, as their network is outside the neighbour's scope.
     flood_hidden,
-    /// Floods that another host has passed on, but that are not for this one, or not from an address of their origin.
+    /// Floods that another host has passed on, but that are not for this one, or not from an
+    /// address of their origin.
     flood_filtered,
     /// Sent to other peers from an address that this host may not use, so that they drop it.
     sent_unallowed,
-    /// Delivered to the container with the destination IP address, although it was for another MAC address.
+    /// Delivered to the container with the destination IP address, although it was for another MAC
+    /// address.
     readdressed,
     /// Sent to another peer by sleeve.
     to_sleeve,
@@ -117,19 +121,23 @@ counters! {
     drop_ttl,
     /// Dropped: longer than the path carries, and no ICMP error could be sent.
     drop_too_big,
-    /// Dropped: a router has marked the outer packet as congested, but the inner packet does not use ECN.
+    /// Dropped: a router has marked the outer packet as congested, but the inner packet does not
+    /// use ECN.
     drop_congested,
-    /// Dropped: the VXLAN header or the heartbeat is malformed, or a container's frame claims two protocols.
+    /// Dropped: the VXLAN header or the heartbeat is malformed, or a container's frame claims two
+    /// protocols.
     drop_malformed,
     /// Dropped: the source MAC address is zero or a group address.
     drop_bad_source_mac,
     /// Dropped: the source MAC address is forged. It belongs to another container.
     drop_spoofed_mac,
-    /// Dropped: the source IP address is forged or unreadable. It was not assigned to the container.
+    /// Dropped: the source IP address is forged or unreadable. It was not assigned to the
+    /// container.
     drop_spoofed_ip,
     /// Dropped: the sending host may not use the source address.
     drop_unallowed_source,
-    /// Dropped: no host may use the destination address, or a unicast packet has a group MAC address.
+    /// Dropped: no host may use the destination address, or a unicast packet has a group MAC
+    /// address.
     drop_unallowed_destination,
     /// Dropped: a host has sent it in the name of another one.
     drop_forged_origin,
@@ -137,7 +145,8 @@ counters! {
     drop_lease_ended,
     /// Dropped: an IPv6 router advertisement or redirect of a container.
     drop_router_advertisement,
-    /// Dropped: a container has sent it to a network that it is not on, or out of an internal network.
+    /// Dropped: a container has sent it to a network that it is not on, or out of an internal
+    /// network.
     drop_other_network,
     /// Dropped: spanning tree frames do not leave the host.
     drop_spanning_tree,

@@ -1,5 +1,5 @@
-//! Explicit congestion notification (ECN) in a tunnel, by RFC 6040 (wire.md 8.1). The *traffic class* of an IP header
-//! consists of the DSCP and, in its two lowest bits, the ECN field.
+//! Explicit congestion notification (ECN) in a tunnel, by RFC 6040 (wire.md 8.1). The *traffic
+//! class* of an IP header consists of the DSCP and, in its two lowest bits, the ECN field.
 
 /// Bits of the ECN field.
 pub const MASK: u8 = 0b11;
@@ -26,15 +26,17 @@ pub const fn shift(is_ipv6: bool) -> u32 {
     if is_ipv6 { 4 } else { 0 }
 }
 
-/// Returns whether the traffic class of an outer header may change the inner packet: with [`ECT_1`] and [`CE`].
+/// Returns whether the traffic class of an outer header may change the inner packet: with [`ECT_1`]
+/// and [`CE`].
 #[must_use]
 #[inline(always)]
 pub const fn may_mark(outer: u8) -> bool {
     outer & 1 != 0
 }
 
-/// Returns the first 16 bits of an IP header after its packet has left the tunnel (RFC 6040, figure 4). `None`: the
-/// packet must be dropped, as that is the only sign of congestion that its sender understands.
+/// Returns the first 16 bits of an IP header after its packet has left the tunnel (RFC 6040, figure
+/// 4). `None`: the packet must be dropped, as that is the only sign of congestion that its sender
+/// understands.
 #[must_use]
 #[inline(always)]
 pub const fn decapsulate(start: u16, is_ipv6: bool, outer: u8) -> Option<u16> {

@@ -1,7 +1,9 @@
-//! Selection of a packet's ESP tunnel inside a host (docs/reference/encryption.md). Nothing of this concerns the peer.
+//! Selection of a packet's ESP tunnel inside a host (docs/reference/encryption.md). Nothing of this
+//! concerns the peer.
 //!
-//! The UDP source port of an outbound VXLAN packet selects an IPsec policy: it contains the tunnel's *slot*, and the
-//! lane. An inbound state replaces the source address by a *label*, which contains the short ID of its peer.
+//! The UDP source port of an outbound VXLAN packet selects an IPsec policy: it contains the
+//! tunnel's *slot*, and the lane. An inbound state replaces the source address by a *label*, which
+//! contains the short ID of its peer.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -27,10 +29,12 @@ pub const fn slot_of(port: u16) -> u16 {
     port / LANES % SLOTS
 }
 
-/// Returns the packet hash from which the VXLAN device computes a source port in `slot`. The low bits of `flow_hash`
-/// choose the lane, and stay in the result, so that flows still spread over queues.
+/// Returns the packet hash from which the VXLAN device computes a source port in `slot`. The low
+/// bits of `flow_hash` choose the lane, and stay in the result, so that flows still spread over
+/// queues.
 ///
-/// The kernel (`udp_flow_src_port`) scales `hash ^ hash << 16` to the range of ports, and ignores a hash of zero.
+/// The kernel (`udp_flow_src_port`) scales `hash ^ hash << 16` to the range of ports, and ignores a
+/// hash of zero.
 #[must_use]
 #[inline(always)]
 pub const fn packet_hash(slot: u16, flow_hash: u32) -> u32 {
@@ -39,7 +43,8 @@ pub const fn packet_hash(slot: u16, flow_hash: u32) -> u32 {
     (offset << (u32::BITS - (SLOTS * LANES).ilog2())) ^ (flow << 16) | flow
 }
 
-/// Returns the IPv4 source address of a peer's decrypted packets. Neither routes nor firewalls see it.
+/// Returns the IPv4 source address of a peer's decrypted packets. Neither routes nor firewalls see
+/// it.
 #[must_use]
 pub const fn label(short_id: u16) -> [u8; 4] {
     let [high, low] = short_id.to_be_bytes();
@@ -56,11 +61,12 @@ pub const fn short_id_of(label: [u8; 4]) -> Option<u16> {
     }
 }
 
-/// End of a frame that sleeve's threads write to the VXLAN device, since a socket cannot choose its source port freely.
-/// Such a frame has zeros as MAC addresses, as only the daemon's have. Unlike a heartbeat, it has an EtherType.
+/// End of a frame that sleeve's threads write to the VXLAN device, since a socket cannot choose its
+/// source port freely. Such a frame has zeros as MAC addresses, as only the daemon's have. Unlike a
+/// heartbeat, it has an EtherType.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Pod, Zeroable)]
-pub struct Trailer {
+pub struct EspFrameTrailer {
     /// Addresses and slot of the tunnel.
     pub hop: NextHop,
     /// Destination and source address of the frame.
@@ -69,7 +75,7 @@ pub struct Trailer {
     pub vni: u32,
 }
 
-impl Trailer {
+impl EspFrameTrailer {
     /// Returns the bytes that the BPF programs read.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {

@@ -1,4 +1,5 @@
-//! Filters that keep multicast from the ports and neighbours that have no listener for its group (wire.md 6.12).
+//! Filters that keep multicast from the ports and neighbours that have no listener for its group
+//! (wire.md 6.12).
 
 use bytemuck::{Pod, Zeroable};
 
@@ -10,24 +11,25 @@ pub const MAX_LISTENERS: u32 = 32768;
 /// Key of `LISTENERS`: a group has a listener behind a port or a neighbour.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
-pub struct Listener {
-    /// Address of the group, as in [`crate::host_ip`], or [`Listener::COMPLETE`].
+pub struct GroupListenerKey {
+    /// Address of the group, as in [`crate::host_ip`], or [`GroupListenerKey::COMPLETE`].
     pub group: Ipv6,
-    /// Short ID of a neighbour, or [`Listener::PORT`] plus the interface index of a port.
+    /// Short ID of a neighbour, or [`GroupListenerKey::PORT`] plus the interface index of a port.
     pub behind: u64,
 }
 
-impl Listener {
+impl GroupListenerKey {
     /// Distinguishes ports from neighbours.
     pub const PORT: u64 = 1 << 32;
-    /// Says that all groups of this port or neighbour are listed. Without such an entry it gets every group. The value
-    /// sorts last, so it is written after the groups.
+    /// Says that all groups of this port or neighbour are listed. Without such an entry it gets
+    /// every group. The value sorts last, so it is written after the groups.
     pub const COMPLETE: Ipv6 = [u64::MAX; 2];
 }
 
-crate::map_types!(Listener);
+crate::map_types!(GroupListenerKey);
 
-/// Returns whether an address is a group that only its listeners get: any but those of link-local scope.
+/// Returns whether an address is a group that only its listeners get: any but those of link-local
+/// scope.
 #[must_use]
 #[inline(always)]
 pub fn is_filtered(address: Ipv6) -> bool {

@@ -2,31 +2,35 @@
 
 use bytemuck::{Pod, Zeroable};
 
-/// Maximum number of entries of `SUBNETS`: subnet and gateway in both families of all networks, before and after a change.
+/// Maximum number of entries of `SUBNETS`: subnet and gateway in both families of all networks,
+/// before and after a change.
 pub const MAX_SUBNETS: u32 = 65536;
 /// Maximum number of entries of `GATEWAYS`.
 pub const MAX_GATEWAYS: u32 = 4096;
 /// Maximum number of entries of `MEMBERS`.
 pub const MAX_MEMBERS: u32 = 16384;
 
-/// Value of `SUBNETS`, whose keys are prefixes of addresses as in [`crate::host_ip`]. The ID of a named network is the first
-/// IPv4 address of its subnet, with the flag [`INTERNAL`]. It therefore stays the same across restarts.
+/// Value of `SUBNETS`, whose keys are prefixes of addresses as in [`crate::host_ip`]. The ID of a
+/// named network is the first IPv4 address of its subnet, with the flag [`INTERNAL`]. It therefore
+/// stays the same across restarts.
 pub type NetworkId = u32;
 
 /// ID of the default network.
 pub const DEFAULT: NetworkId = 0;
 /// Flag in the ID of a network that has no exit.
 pub const INTERNAL: NetworkId = 1;
-/// Flag in the value of `SUBNETS` for the address of a network's gateway. It is not a part of the ID.
+/// Flag in the value of `SUBNETS` for the address of a network's gateway. It is not a part of the
+/// ID.
 pub const GATEWAY: NetworkId = 2;
 /// ID of a network that has no ports.
 pub const NOBODY: NetworkId = u32::MAX;
 
-/// Key of `MEMBERS`, whose values are 1. The map lists the exceptions to the rule that a port is only on the default network:
-/// an entry puts a port on a named network, or takes it off [`DEFAULT`].
+/// Key of `MEMBERS`, whose values are 1. The map lists the exceptions to the rule that a port is
+/// only on the default network: an entry puts a port on a named network, or takes it off
+/// [`DEFAULT`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
-pub struct Member {
+pub struct NetworkMemberKey {
     /// Interface index of the port.
     pub port: u32,
     /// Network that the entry is about.
@@ -46,7 +50,8 @@ pub struct Gateway {
 /// First bytes of the MAC address of each gateway. It is a locally administered unicast address.
 pub const GATEWAY_MAC_PREFIX: [u8; 2] = [0x02, 0x77];
 
-/// Returns the MAC address that the gateway of a network has on all hosts. It ends with the first address of the subnet.
+/// Returns the MAC address that the gateway of a network has on all hosts. It ends with the first
+/// address of the subnet.
 #[must_use]
 #[inline(always)]
 pub fn gateway_mac(network: NetworkId) -> [u8; 6] {
@@ -56,4 +61,4 @@ pub fn gateway_mac(network: NetworkId) -> [u8; 6] {
     [first, second, a, b, c, d]
 }
 
-crate::map_types!(Member, Gateway);
+crate::map_types!(NetworkMemberKey, Gateway);

@@ -1,30 +1,33 @@
 //! Keys and values of the maps of network policy (control.md 6).
 //!
-//! Ports, addresses and rules exist twice, in *banks* 0 and 1. The programs read the bank that [`Settings`] names. The
-//! daemon writes the other bank and then switches, so that each change takes effect atomically.
+//! Ports, addresses and rules exist twice, in *banks* 0 and 1. The programs read the bank that
+//! [`Settings`] names. The daemon writes the other bank and then switches, so that each change
+//! takes effect atomically.
 
 use bytemuck::{Pod, Zeroable};
 
 use crate::Ipv6;
 
-/// Version of the maps of network policy. It is separate from [`crate::MAP_VERSION`], so that the policy stays in force
-/// while the fast path is replaced.
+/// Version of the maps of network policy. It is separate from [`crate::MAP_VERSION`], so that the
+/// policy stays in force while the fast path is replaced.
 pub const MAP_VERSION: u32 = 2;
 
 /// Maximum number of addresses and address blocks in one bank.
 pub const MAX_ADDRESSES: u32 = 1 << 20;
 /// Maximum number of port prefixes of all rule sets in one bank.
 pub const MAX_RULES: u32 = 1 << 20;
-/// Maximum number of entries that the names resolved behind one port have in `POLICY_NAMES`, and in `POLICY_NAMED`.
+/// Maximum number of entries that the names resolved behind one port have in `POLICY_NAMES`, and in
+/// `POLICY_NAMED`.
 pub const MAX_NAMES_PER_PORT: usize = 4096;
-/// Size of these two maps, which take memory only for their entries. Linux 5.10 refuses a map that could reach 4 GiB.
+/// Size of these two maps, which take memory only for their entries. Linux 5.10 refuses a map that
+/// could reach 4 GiB.
 pub const MAX_NAMES: usize = 1 << 23;
 /// Number of flows in a [`FlowSet`]. With seven, the kernel needs 512 bytes for a set.
 pub const FLOW_WAYS: usize = 7;
 /// Number of levels of a container's table of flows.
 pub const FLOW_LEVELS: u32 = 3;
-/// Time after a port's first rules in which packets of older UDP conversations are expected, in seconds. Keepalives
-/// come at least this often, as NAT routers forget a flow after this time.
+/// Time after a port's first rules in which packets of older UDP conversations are expected, in
+/// seconds. Keepalives come at least this often, as NAT routers forget a flow after this time.
 pub const GRACE_S: u32 = 30;
 /// Maximum number of rules whose denials are counted separately.
 pub const MAX_COUNTED_RULES: u32 = 16384;
@@ -48,31 +51,34 @@ pub const SCTP: u8 = 132;
 /// Lowest port that Linux gives to clients by default (`ip_local_port_range`).
 pub const FIRST_CLIENT_PORT: u16 = 32768;
 
-/// Values of `skb->priority` by which weave's sockets and firewall rules mark packets on their way through this host.
-/// The kernel clears the field when a packet arrives from a container or a network. The firewall mark would not do, as
-/// other programs have claimed all its bits.
+/// Values of `skb->priority` by which weave's sockets and firewall rules mark packets on their way
+/// through this host. The kernel clears the field when a packet arrives from a container or a
+/// network. The firewall mark would not do, as other programs have claimed all its bits.
 pub mod mark {
-    /// The packet needs no ingress rule: a process of this host has sent it, or its real sender has been judged.
+    /// The packet needs no ingress rule: a process of this host has sent it, or its real sender has
+    /// been judged.
     pub const TRUSTED: u32 = 0x7765_0100;
     /// The packet belongs to a connection of `weave service`.
     pub const SERVICE: u32 = 0x7765_0200;
     /// Network policy denies the packet's connection.
     pub const DENIED: u32 = 0x7765_0300;
 
-    /// Kubernetes: the packet is for the gateway, and its sender's egress rules have not been applied yet.
+    /// Kubernetes: the packet is for the gateway, and its sender's egress rules have not been
+    /// applied yet.
     pub const DEFERRED: u32 = 0x7765_0400;
-    /// Kubernetes: the packet is a reply that has passed its sender's port, and needs no second verdict.
+    /// Kubernetes: the packet is a reply that has passed its sender's port, and needs no second
+    /// verdict.
     pub const CHECKED: u32 = 0x7765_0500;
-    /// Kubernetes: as [`CHECKED`], on a connection that the receiver has opened to a translated address. It needs no
-    /// ingress rule, as its source address is that of the Service.
+    /// Kubernetes: as [`CHECKED`], on a connection that the receiver has opened to a translated
+    /// address. It needs no ingress rule, as its source address is that of the Service.
     pub const ANSWER: u32 = 0x7765_0600;
     /// Kubernetes: connection tracking knows the packet's flow, and does not translate it.
     pub const TRACKED: u32 = 0x7765_0700;
     /// Highest interface index that [`sent_by`] takes.
     pub const MAX_SENDER: u32 = 0xff_ffff;
 
-    /// Kubernetes: returns the mark of a packet that has gone from the container behind a port into the host's stack. The
-    /// lowest four bits are zero, because they select the band of a queue.
+    /// Kubernetes: returns the mark of a packet that has gone from the container behind a port into
+    /// the host's stack. The lowest four bits are zero, because they select the band of a queue.
     #[must_use]
     #[inline(always)]
     pub const fn sent_by(ifindex: u32) -> u32 {
@@ -91,9 +97,9 @@ pub mod mark {
     }
 
     /// Mark in the notation of nftables and tc.
-    pub struct Text(pub u32);
+    pub struct MarkText(pub u32);
 
-    impl core::fmt::Display for Text {
+    impl core::fmt::Display for MarkText {
         fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
             write!(f, "{:x}:{:x}", self.0 >> 16, self.0 & 0xffff)
         }
@@ -149,13 +155,16 @@ impl Settings {
     pub const ENABLED: u32 = 1;
     /// Packets of container interfaces without an entry in `POLICY_PORTS` are denied.
     pub const CLOSE_UNKNOWN: u32 = 2;
-    /// Packets to multicast groups that a receiver has to join pass without a rule (control.md 6.7).
+    /// Packets to multicast groups that a receiver has to join pass without a rule (control.md
+    /// 6.7).
     pub const ALLOW_MULTICAST: u32 = 4;
-    /// Egress rules apply to the destination that a packet has after the host's translation (control.md 6.6).
+    /// Egress rules apply to the destination that a packet has after the host's translation
+    /// (control.md 6.6).
     pub const AFTER_NAT: u32 = 8;
     /// Some port has [`PortRules::is_secondary`].
     pub const SECONDARY_PORTS: u32 = 16;
-    /// No document exists: all rules come from the label `weave.egress`. Only the next daemon reads this flag.
+    /// No document exists: all rules come from the label `weave.egress`. Only the next daemon reads
+    /// this flag.
     pub const ONLY_LABELS: u32 = 32;
 }
 
@@ -172,7 +181,8 @@ pub struct HostSettings {
 }
 
 impl HostSettings {
-    /// Returns the number of sets in a level of a table of flows. Each level is eight times as large as the one before.
+    /// Returns the number of sets in a level of a table of flows. Each level is eight times as
+    /// large as the one before.
     #[must_use]
     #[inline(always)]
     pub const fn sets_in(&self, level: u32) -> u32 {
@@ -205,10 +215,11 @@ pub struct PortRules {
     pub rule_sets: [u32; 2],
     /// ID of the container's network namespace in that of the host; negative if unknown.
     pub netns_id: i32,
-    /// End of [`GRACE_S`], in seconds of the kernel's monotonic clock; 0 for none. Until then, the ports of an unknown
-    /// UDP flow decide which end has begun it.
+    /// End of [`GRACE_S`], in seconds of the kernel's monotonic clock; 0 for none. Until then, the
+    /// ports of an unknown UDP flow decide which end has begun it.
     pub grace_until_s: u32,
-    /// 1 for the host end of an interface that weave has not made, such as Docker's `eth0` (control.md 6.9); otherwise 0.
+    /// 1 for the host end of an interface that weave has not made, such as Docker's `eth0`
+    /// (control.md 6.9); otherwise 0.
     pub is_secondary: u16,
     /// 1 for a port of a container with the label `weave.egress`; otherwise 0.
     pub is_sandbox: u16,
@@ -240,12 +251,14 @@ impl AddressKey {
 pub struct AddressIdentity {
     /// Number shared by all addresses that no rule tells apart.
     pub identity: u32,
-    /// Number that changes when another container gets the address; [`AddressIdentity::HOST`]; or 0 outside the network.
+    /// Number that changes when another container gets the address; [`AddressIdentity::HOST`]; or 0
+    /// outside the network.
     pub owner: u32,
 }
 
 impl AddressIdentity {
-    /// Identity of addresses that no rule names. Its verdicts also apply where another identity has none.
+    /// Identity of addresses that no rule names. Its verdicts also apply where another identity has
+    /// none.
     pub const ANYONE: u32 = 0;
     /// Identity of frames whose addresses or ports cannot be read.
     pub const UNREADABLE: u32 = 1;
@@ -257,7 +270,8 @@ impl AddressIdentity {
     pub const SECONDARY: u32 = 1 << 31;
 }
 
-/// Key of `POLICY_RULES`, a longest-prefix map. Only protocol and port may be cut off by the prefix.
+/// Key of `POLICY_RULES`, a longest-prefix map. Only protocol and port may be cut off by the
+/// prefix.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct RuleKey {
@@ -278,8 +292,9 @@ impl RuleKey {
     pub const FIXED_BITS: u32 = 72;
 }
 
-/// Key of `POLICY_NAMED`, a longest-prefix map of the destinations that are open because a container has resolved their names
-/// (control.md 6.10). Only protocol and port may be cut off by the prefix.
+/// Key of `POLICY_NAMED`, a longest-prefix map of the destinations that are open because a
+/// container has resolved their names (control.md 6.10). Only protocol and port may be cut off by
+/// the prefix.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct NamedKey {
@@ -313,7 +328,8 @@ impl NameKey {
     pub const BITS: u32 = 224;
 }
 
-/// Value of `POLICY_NAMES`: a name that has led a container to an address. Times are seconds of the kernel's monotonic clock.
+/// Value of `POLICY_NAMES`: a name that has led a container to an address. Times are seconds of the
+/// kernel's monotonic clock.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
 pub struct ResolvedName {
@@ -399,7 +415,8 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// Protocol of the entries for the remaining fragments of an allowed packet. They have no ports.
+    /// Protocol of the entries for the remaining fragments of an allowed packet. They have no
+    /// ports.
     pub const FRAGMENTS: u32 = 256;
 
     /// Returns the fields as words.
@@ -419,14 +436,16 @@ impl Flow {
     }
 }
 
-/// Key of `POLICY_TRACKED`. Each port has two tables, one for each direction in which flows begin, so that neither
-/// another container nor a client can push out the flows that a container has begun.
+/// Key of `POLICY_TRACKED`. Each port has two tables, one for each direction in which flows begin,
+/// so that neither another container nor a client can push out the flows that a container has
+/// begun.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct FlowSetKey {
     /// Interface index of the container's port.
     pub ifindex: u32,
-    /// [`Direction`] of the first packets in the highest byte's lowest bit, the level above it, the index below it.
+    /// [`Direction`] of the first packets in the highest byte's lowest bit, the level above it, the
+    /// index below it.
     pub set: u32,
 }
 
@@ -449,7 +468,8 @@ impl FlowSetKey {
     }
 }
 
-/// Value of `POLICY_TRACKED`: flows with the same hash. A flow that finds its set full goes to the next level.
+/// Value of `POLICY_TRACKED`: flows with the same hash. A flow that finds its set full goes to the
+/// next level.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Pod, Zeroable)]
 pub struct FlowSet {
@@ -491,14 +511,16 @@ impl Denial {
     }
 }
 
-/// Returns protocol and destination port as one number of 24 bits, which is the key of `POLICY_BLOCKED`.
+/// Returns protocol and destination port as one number of 24 bits, which is the key of
+/// `POLICY_BLOCKED`.
 #[must_use]
 #[inline(always)]
 pub const fn protocol_port(protocol: u8, port: u16) -> u32 {
     (protocol as u32) << 16 | port as u32
 }
 
-/// Positions in `__sk_buff::cb` by which `BPF_PROG_TEST_RUN` talks to the programs of network policy.
+/// Positions in `__sk_buff::cb` by which `BPF_PROG_TEST_RUN` talks to the programs of network
+/// policy.
 pub mod test_run {
     /// Input: interface index of the port.
     pub const PORT: usize = 0;

@@ -1,10 +1,10 @@
-//! Memory allocator that wipes what is freed. The libraries for TLS, AES and netlink leave keys in freed memory, where they
-//! would outlive their sessions.
+//! Memory allocator that wipes what is freed. The libraries for TLS, AES and netlink leave keys in
+//! freed memory, where they would outlive their sessions.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
-/// Size of the largest block that is wiped, in bytes. Larger ones are tables and buffers without keys, and wiping would
-/// touch their unused pages.
+/// Size of the largest block that is wiped, in bytes. Larger ones are tables and buffers without
+/// keys, and wiping would touch their unused pages.
 const MAX_WIPED: usize = 128 << 10;
 
 #[global_allocator]
@@ -40,8 +40,8 @@ unsafe impl GlobalAlloc for WipingAllocator {
             return unsafe { System.realloc(block, layout, size) };
         }
 
-        // SAFETY: the caller guarantees that the size is valid for this alignment, and that the block has this layout. The
-        // blocks are distinct, and both have room for what is copied.
+        // SAFETY: the caller guarantees that the size is valid for this alignment, and that the
+        // block has this layout. The blocks are distinct, and both have room for what is copied.
         unsafe {
             let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
             if !moved.is_null() {

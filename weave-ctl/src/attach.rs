@@ -1,7 +1,7 @@
 //! `weave attach` and `weave detach` (cli.md 4.8, 4.9).
 
 use weave_operations::address::{self, Requested, Wanted};
-use weave_operations::attach::{self, Settings};
+use weave_operations::attach::{self, AttachSettings};
 use weave_types::sources::Sources;
 
 use crate::need_root;
@@ -22,7 +22,8 @@ use crate::{Env, Failure, Outcome, out};
         weave attach --allow-source 10.47.255.10 keepalived"
 )]
 pub(crate) struct AttachArgs {
-    /// Addresses, then the container: name or ID, Compose service, NAMESPACE/POD, netns:NAME, netns:/PATH or pid:N
+    /// Addresses, then the container: name or ID, Compose service, NAMESPACE/POD, netns:NAME,
+    /// netns:/PATH or pid:N
     #[arg(required = true, value_name = "ADDR ... CONTAINER")]
     args: Vec<String>,
     /// Join this network; 'weave' is the default network; may be repeated
@@ -45,16 +46,17 @@ pub(crate) struct AttachArgs {
     add_host: Vec<String>,
     #[command(flatten)]
     labels: super::policy::LabelArgs,
-    /// Limit the bandwidth in each direction, e.g. 100mbit; 'none' removes the limit [default: the Docker label
-    /// weave.rate]
+    /// Limit the bandwidth in each direction, e.g. 100mbit; 'none' removes the limit [default: the
+    /// Docker label weave.rate]
     #[arg(long)]
     rate: Option<String>,
-    /// With --rate: amount of data that may pass at full speed after an idle period, e.g. 1mb [default: 100 ms of
-    /// traffic at the rate]
+    /// With --rate: amount of data that may pass at full speed after an idle period, e.g. 1mb
+    /// [default: 100 ms of traffic at the rate]
     #[arg(long, value_name = "SIZE", requires = "rate")]
     burst: Option<String>,
-    /// Let the container send from these networks too, except from addresses that others were given; 'any' disables all checks
-    /// of its addresses, 'none' restores them [default: the Docker label weave.allow-source]
+    /// Let the container send from these networks too, except from addresses that others were
+    /// given; 'any' disables all checks of its addresses, 'none' restores them [default: the Docker
+    /// label weave.allow-source]
     #[arg(long, value_name = "CIDR,...|any|none")]
     allow_source: Option<Sources>,
     /// Give up if no address is available after this time; 0 waits forever
@@ -96,7 +98,7 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     // Other attachments need no grant, and are not slowed by the check.
     let may_need_grant = args.args.len() > 1 || args.allow_source.is_some();
 
-    let settings = Settings {
+    let settings = AttachSettings {
         multicast_route: !args.no_multicast_route,
         dns: !args.without_dns,
         nameserver: args.with_dns,

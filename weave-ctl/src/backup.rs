@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use weave_launcher::backup::{self, Confirmation};
+use weave_launcher::backup::{self, RestoreConfirmation};
 
 use crate::{Env, Outcome, block_on};
 
@@ -31,7 +31,8 @@ pub(crate) struct RestoreArgs {
     /// Confirm that no host that this one trusts was revoked since the backup
     #[arg(long)]
     confirm: bool,
-    /// Go on without the hosts that don't answer. If their containers still run, addresses may be given out twice
+    /// Go on without the hosts that don't answer. If their containers still run, addresses may be
+    /// given out twice
     #[arg(long, requires = "confirm")]
     force: bool,
 }
@@ -46,11 +47,11 @@ pub(crate) fn restore(args: &RestoreArgs, env: &Env) -> Outcome {
     }
 
     let confirmation = if args.force {
-        Confirmation::MembersAndLosses
+        RestoreConfirmation::MembersAndLosses
     } else if args.confirm {
-        Confirmation::Members
+        RestoreConfirmation::Members
     } else {
-        Confirmation::None
+        RestoreConfirmation::None
     };
     block_on(backup::finish(confirmation, env))
 }

@@ -1,6 +1,6 @@
-//! Commands that print a bridge's address or type, or connect another bridge to the network: `weave bridge-ip`,
-//! `docker-bridge-ip`, `bridge-type` and `attach-bridge`. Also `weave setup`, which does nothing and remains for
-//! existing scripts (cli.md 4.2, 4.18).
+//! Commands that print a bridge's address or type, or connect another bridge to the network: `weave
+//! bridge-ip`, `docker-bridge-ip`, `bridge-type` and `attach-bridge`. Also `weave setup`, which
+//! does nothing and remains for existing scripts (cli.md 4.2, 4.18).
 
 use std::io::IsTerminal as _;
 

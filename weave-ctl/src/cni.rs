@@ -1,4 +1,5 @@
-//! `weave cni install` and `weave cni uninstall`: the plugin for container runtimes (control.md 5.1).
+//! `weave cni install` and `weave cni uninstall`: the plugin for container runtimes (control.md
+//! 5.1).
 
 use std::path::PathBuf;
 

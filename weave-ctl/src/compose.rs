@@ -1,11 +1,14 @@
 //! `weave compose` (docs/reference/compose.md).
 //!
-//! This module only defines the command line and prints the results. The crate `weave_compose` sets up a project on one host, and deploys it to several.
+//! This module only defines the command line and prints the results. The crate `weave_compose` sets
+//! up a project on one host, and deploys it to several.
 
 use std::path::PathBuf;
 
 use weave_client::shell;
-use weave_compose::{Choice, Selection, Services, Setup, SetupRequest, deploy, setup, undo};
+use weave_compose::{
+    ProjectSelection, ServiceChoice, Services, SetupRequest, SetupSummary, deploy, setup, undo,
+};
 
 use crate::{Env, Outcome, note, out};
 
@@ -133,16 +136,17 @@ impl SetupArgs {
         }
     }
 
-    fn choice(&self) -> Option<Choice> {
+    fn choice(&self) -> Option<ServiceChoice> {
         if self.all {
-            return Some(Choice::All);
+            return Some(ServiceChoice::All);
         }
         let names = Services::from_iter(self.services.clone());
-        (self.none || !names.is_empty()).then_some(Choice::Only(names))
+        (self.none || !names.is_empty()).then_some(ServiceChoice::Only(names))
     }
 }
 
-// Accepted before the action, as Compose has them, and after it. A global option would lose the values on one side.
+// Accepted before the action, as Compose has them, and after it. A global option would lose the
+// values on one side.
 #[derive(Debug, Default, clap::Args)]
 struct ProjectArgs {
     /// Compose file; can be repeated
@@ -160,8 +164,8 @@ struct ProjectArgs {
 }
 
 impl ProjectArgs {
-    fn followed_by(self, after: Self) -> Selection {
-        Selection {
+    fn followed_by(self, after: Self) -> ProjectSelection {
+        ProjectSelection {
             files: [self.file, after.file].concat(),
             name: after.project_name.or(self.project_name),
             directory: after.project_directory.or(self.project_directory),
@@ -233,7 +237,7 @@ fn list(names: &Services) -> String {
         .join(", ")
 }
 
-fn describe(done: &Setup) -> String {
+fn describe(done: &SetupSummary) -> String {
     let compose = done
         .compose
         .iter()
@@ -284,9 +288,9 @@ mod tests {
 
     #[test]
     fn creating_a_network_is_marked_as_needing_root() {
-        let done = Setup {
+        let done = SetupSummary {
             preparations: vec!["weave network create edge".to_owned()],
-            ..Setup::default()
+            ..SetupSummary::default()
         };
         assert!(describe(&done).contains("weave network create edge  # as root\n"));
     }

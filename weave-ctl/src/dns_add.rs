@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weave_api_types::hosts::Refused;
+use weave_api_types::hosts::RefusedResource;
 use weave_operations::dns_add::{self, NameArgs};
 
 use crate::{Env, Failure, Outcome};
@@ -73,7 +73,8 @@ impl RawArgs {
     }
 }
 
-/// Returns whether the text has the form of an address: four groups of one to three digits, or an IPv6 address.
+/// Returns whether the text has the form of an address: four groups of one to three digits, or an
+/// IPv6 address.
 fn is_address(text: &str) -> bool {
     let is_dotted_quad = text.split('.').count() == 4
         && text.split('.').all(|group| {
@@ -90,7 +91,7 @@ pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
         return Ok(());
     };
 
-    crate::grant::warn_if_refused(env, |refused: &Refused| {
+    crate::grant::warn_if_refused(env, |refused: &RefusedResource| {
         let has_address = given.is_empty()
             || given
                 .iter()

@@ -1,7 +1,8 @@
-//! `weave doctor`: finds problems on this host and in its cluster, suggests commands, and applies safe repairs.
+//! `weave doctor`: finds problems on this host and in its cluster, suggests commands, and applies
+//! safe repairs.
 
 use weave_doctor::Fix;
-use weave_doctor::facts::Answer;
+use weave_doctor::facts::ControlResponse;
 use weave_doctor::text;
 use weave_facts::{after_repairs, checked_twice, fix};
 
@@ -75,7 +76,7 @@ pub(super) async fn doctor(args: &DoctorArgs, env: &Env) -> Outcome {
     out(&text);
 
     match observations.facts.answer {
-        Answer::Timeout | Answer::Other(_) => Err(Failure::silent(UNKNOWN)),
+        ControlResponse::Timeout | ControlResponse::Other(_) => Err(Failure::silent(UNKNOWN)),
         _ if text::is_healthy(&findings) => Ok(()),
         _ => Err(Failure::silent(1)),
     }

@@ -1,7 +1,7 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
 use weave_operations::address::{self, Requested, Wanted};
-use weave_operations::expose::{self, Access, Naming};
+use weave_operations::expose::{self, ExposeAccess, ExposeNaming};
 
 use crate::{Env, Failure, Outcome, out};
 
@@ -32,7 +32,8 @@ pub(crate) struct ExposeArgs {
     /// Do not translate the source addresses of traffic between the network and other networks
     #[arg(long)]
     without_masquerade: bool,
-    /// Admit only this host's services ('weave service'); the addresses are removed with the last service
+    /// Admit only this host's services ('weave service'); the addresses are removed with the last
+    /// service
     #[arg(long, conflicts_with = "without_masquerade")]
     for_services: bool,
     /// Print help
@@ -70,13 +71,13 @@ fn addresses(args: &[String], networks: Requested) -> Result<Requested, Failure>
 pub(super) async fn expose(args: ExposeArgs, env: &Env) -> Outcome {
     let wanted = addresses(&args.addresses, args.network)?;
     let access = if args.for_services {
-        Access::ServicesOnly
+        ExposeAccess::ServicesOnly
     } else if args.without_masquerade {
-        Access::Routed
+        ExposeAccess::Routed
     } else {
-        Access::Masqueraded
+        ExposeAccess::Masqueraded
     };
-    let naming = Naming {
+    let naming = ExposeNaming {
         name: args.name.as_deref(),
         with_dns: args.with_dns,
     };

@@ -81,8 +81,8 @@ fn generate(generator: clap_complete::Shell, name: &str) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// Returns the definition of the command line with the names of the status pages added. Only completion needs the
-/// names, because the daemon validates them itself.
+/// Returns the definition of the command line with the names of the status pages added. Only
+/// completion needs the names, because the daemon validates them itself.
 fn complete() -> clap::Command {
     let pages = clap::builder::PossibleValuesParser::new(query::status_pages());
     Command::command().mut_subcommand("status", |status| {
@@ -100,7 +100,8 @@ pub(super) fn man(args: &ManArgs) -> Outcome {
         })
 }
 
-/// Adds the examples to a manual page under a heading of their own, which the generator does not support.
+/// Adds the examples to a manual page under a heading of their own, which the generator does not
+/// support.
 fn examples(directory: &Path) -> io::Result<()> {
     let command = Command::command();
 

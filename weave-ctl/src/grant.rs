@@ -1,6 +1,6 @@
 //! `weave scope` and `weave grant`: what a member of a cluster with host keys may do (cli.md 4.18).
 
-use weave_api_types::hosts::Refused;
+use weave_api_types::hosts::RefusedResource;
 use weave_api_types::v1::cluster::{ChangeGrants, Grants};
 use weave_api_types::v1::networks::ListNetworks;
 use weave_client::within;
@@ -102,7 +102,8 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Warns of names that may be misspelt. They are no error, because a grant lets its host create the network.
+/// Warns of names that may be misspelt. They are no error, because a grant lets its host create the
+/// network.
 async fn warn_of_unknown_networks(names: &[String], env: &Env) -> Outcome {
     let networks = env.client().send(&ListNetworks).await?.networks;
 
@@ -115,9 +116,9 @@ async fn warn_of_unknown_networks(names: &[String], env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Warns if other hosts refuse the addresses, names or labels that a command has added. The command still succeeds, as
-/// they work on this host, and a grant may follow.
-pub(crate) async fn warn_if_refused(env: &Env, is_added: impl Fn(&Refused) -> bool) {
+/// Warns if other hosts refuse the addresses, names or labels that a command has added. The command
+/// still succeeds, as they work on this host, and a grant may follow.
+pub(crate) async fn warn_if_refused(env: &Env, is_added: impl Fn(&RefusedResource) -> bool) {
     let report = within(READ_TIMEOUT, env.client().report()).await;
     let cluster = report
         .ok()
@@ -128,7 +129,7 @@ pub(crate) async fn warn_if_refused(env: &Env, is_added: impl Fn(&Refused) -> bo
         .refused
         .into_iter()
         .filter(|refused| cluster.locked && is_added(refused));
-    for Refused { what, command, .. } in added {
+    for RefusedResource { what, command, .. } in added {
         let advice = match command {
             Some(command) => format!("To allow it, run '{command}' on an admin."),
             None => "Only an admin can add it.".to_owned(),

@@ -1,4 +1,5 @@
-//! `weave invite`, `revoke`, `lock` and `recover`: the hosts of a cluster with host keys (cli.md 4.18).
+//! `weave invite`, `revoke`, `lock` and `recover`: the hosts of a cluster with host keys (cli.md
+//! 4.18).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,10 +10,10 @@ use weave_api_types::v1::cluster::{ApplyRevocation, ListInvitations, LockCluster
 use weave_client::output::{note, progress};
 use weave_client::within;
 use weave_config::duration;
-use weave_launcher::trust::{self, Invitation, Issued};
+use weave_launcher::trust::{self, Invitation, IssuedToken};
 use weave_types::units;
 
-use crate::client::Client;
+use crate::client::DaemonClient;
 
 use crate::terminal::{Format, READ_TIMEOUT};
 use crate::{Env, Failure, Outcome, out};
@@ -31,27 +32,29 @@ pub(crate) struct InviteArgs {
     /// Make the host an admin, which can invite, revoke and change policies
     #[arg(long)]
     admin: bool,
-    /// Limit the host to the networks, names, labels and flows of this project; can be repeated. Containers without a project
-    /// belong to 'default'
+    /// Limit the host to the networks, names, labels and flows of this project; can be repeated.
+    /// Containers without a project belong to 'default'
     #[arg(long, value_name = "PROJECT", conflicts_with = "admin")]
     project: Vec<String>,
     /// Let it also use this named network, which is none of its projects'; can be repeated
     #[arg(long, value_name = "NETWORK", requires = "project")]
     network: Vec<String>,
-    /// For hosts that come and go: each is removed with its addresses when it stops, or has been absent. It uses its
-    /// addresses only as long as it reaches this host
+    /// For hosts that come and go: each is removed with its addresses when it stops, or has been
+    /// absent. It uses its addresses only as long as it reaches this host
     #[arg(long, conflicts_with = "admin")]
     ephemeral: bool,
     /// Time without contact after which an ephemeral host is removed; at least 30s
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration, requires = "ephemeral")]
     absence: Duration,
-    /// Number of hosts that can join with the token; with --ephemeral at the same time, and by default 1000
+    /// Number of hosts that can join with the token; with --ephemeral at the same time, and by
+    /// default 1000
     #[arg(long, value_name = "COUNT", default_value = "1", default_value_if("ephemeral", "true", "1000"), value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
     /// Time for which the token is valid, such as 30m or 7d; with --ephemeral by default 365d
     #[arg(long, value_name = "DURATION", default_value = "1h", default_value_if("ephemeral", "true", "365d"), value_parser = duration)]
     expires: Duration,
-    /// Address or name at which the other host reaches this one; can be repeated [default: this host's addresses]
+    /// Address or name at which the other host reaches this one; can be repeated [default: this
+    /// host's addresses]
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Vec<String>,
     /// Print only the token, for 'weave join --token-file'
@@ -76,7 +79,8 @@ pub(crate) struct InviteArgs {
     Examples:\n  weave revoke host2\n  weave revoke --recovery-key-file key host1\n  weave revoke --apply WEAVE-REVOCATION-..."
 )]
 pub(crate) struct RevokeArgs {
-    /// Sign with the recovery key (- for standard input), so that a revoked admin cannot revoke this host in return
+    /// Sign with the recovery key (- for standard input), so that a revoked admin cannot revoke
+    /// this host in return
     #[arg(long, value_name = "FILE")]
     recovery_key_file: Option<PathBuf>,
     /// Enforce a revocation that another host has printed (- for standard input); works on any host
@@ -94,7 +98,8 @@ pub(crate) struct RevokeArgs {
     From then on no host accepts the password. No packet is lost.\n\nExample:\n  weave lock"
 )]
 pub(crate) struct LockArgs {
-    /// Lock even if addresses or names lack a grant, or hosts are not enrolled; those are disconnected, and need 'weave join'
+    /// Lock even if addresses or names lack a grant, or hosts are not enrolled; those are
+    /// disconnected, and need 'weave join'
     #[arg(long)]
     force: bool,
 }
@@ -111,7 +116,7 @@ pub(crate) struct RecoverArgs {
     recovery_key_file: Option<PathBuf>,
 }
 
-async fn cluster(client: &Client) -> Result<(Cluster, Router), Failure> {
+async fn cluster(client: &DaemonClient) -> Result<(Cluster, Router), Failure> {
     let report = client.report().await?;
     let Some(cluster) = report.cluster else {
         bail!("This cluster has no host keys: see 'weave init --help'.");
@@ -152,7 +157,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         lifetime: args.expires,
         addresses: args.address,
     };
-    let Issued {
+    let IssuedToken {
         id,
         token,
         has_only_private_addresses,

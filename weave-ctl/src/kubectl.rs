@@ -1,10 +1,12 @@
-//! `kubectl weave`: this program under the name `kubectl-weave`, on a workstation (docs/reference/kubernetes.md).
+//! `kubectl weave`: this program under the name `kubectl-weave`, on a workstation
+//! (docs/reference/kubernetes.md).
 //!
 //! ```text
 //! command ── kubectl port-forward ──▶ pod weave-reader-0: relay ──▶ reader socket of that node's daemon
 //! ```
 //!
-//! The pods of the DaemonSet will not do: whoever may execute commands in them, or forward their ports, is root on the node.
+//! The pods of the DaemonSet will not do: whoever may execute commands in them, or forward their
+//! ports, is root on the node.
 
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -58,7 +60,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     }
 
     let command = parse_query(&words)?;
-    let forward = Forward::start(&options)?;
+    let forward = KubectlPortForward::start(&options)?;
 
     // Variables are meant for a daemon on the workstation itself.
     let env =
@@ -69,13 +71,15 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     })
 }
 
-/// Runs `kubectl weave migrate`. It works through kubectl alone, because the cluster doesn't run weave yet.
+/// Runs `kubectl weave migrate`. It works through kubectl alone, because the cluster doesn't run
+/// weave yet.
 fn migrate(words: &[String], kubectl_options: Vec<String>) -> Outcome {
     let args = MigrateArgs::try_parse_from(words).unwrap_or_else(|error| error.exit());
     weave_launcher::kube::migrate::run(&args, kubectl_options)
 }
 
-/// Returns advice with the commands in it as the user can type them: through kubectl, if this program is its plugin.
+/// Returns advice with the commands in it as the user can type them: through kubectl, if this
+/// program is its plugin.
 pub(crate) fn advice(text: &str) -> String {
     if is_plugin() {
         through_kubectl(text)
@@ -158,7 +162,7 @@ fn is_namespace_option(word: &str) -> bool {
 }
 
 /// `kubectl port-forward` to the relay. It ends with this process.
-struct Forward {
+struct KubectlPortForward {
     _kubectl: KilledOnDrop,
     address: SocketAddr,
 }
@@ -172,7 +176,7 @@ impl Drop for KilledOnDrop {
     }
 }
 
-impl Forward {
+impl KubectlPortForward {
     fn start(options: &[String]) -> Result<Self, Failure> {
         let mut command = std::process::Command::new("kubectl");
         command.args(options);
@@ -256,7 +260,8 @@ pub(crate) async fn relay(env: &Env) -> Outcome {
     }
 }
 
-/// Says that the daemon is down. A command that gets no answer would look for the cause on the workstation.
+/// Says that the daemon is down. A command that gets no answer would look for the cause on the
+/// workstation.
 async fn refuse(mut client: TcpStream) -> io::Result<()> {
     const TEXT: &str = "weave is not running on the node of the pod weave-reader-0. See 'kubectl -n kube-system get pods -o wide'.";
 

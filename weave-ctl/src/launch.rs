@@ -1,4 +1,5 @@
-//! Commands that start the daemon: `weave init`, `join`, `migrate`, `kube` and `restart` (cli.md 4.15, 4.18, 4.20).
+//! Commands that start the daemon: `weave init`, `join`, `migrate`, `kube` and `restart` (cli.md
+//! 4.15, 4.18, 4.20).
 
 use clap::Arg;
 use weave_config::accept_boolean_value;

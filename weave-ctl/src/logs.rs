@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
-use weave_launcher::logs::{self, Selection};
+use weave_launcher::logs::{self, LogSelection};
 
 use crate::{Env, Outcome};
 
@@ -13,7 +13,8 @@ use crate::{Env, Outcome};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave logs\n  weave logs -f -n 20")]
 pub(crate) struct LogsArgs {
-    /// Print one JSON object per line; it has only a message unless the daemon runs with --log-format=json
+    /// Print one JSON object per line; it has only a message unless the daemon runs with
+    /// --log-format=json
     #[arg(long)]
     json: bool,
     /// Keep printing new lines until Ctrl-C
@@ -25,7 +26,7 @@ pub(crate) struct LogsArgs {
 }
 
 pub(super) fn logs(args: &LogsArgs, env: &Env) -> Outcome {
-    let selection = Selection {
+    let selection = LogSelection {
         follow: args.follow,
         lines: args.lines,
     };

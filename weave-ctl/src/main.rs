@@ -1,5 +1,6 @@
-//! The command `weave-ctl`, also called `weave` (cli.md), and the daemon that `weave-ctl launch` starts.
-//! This file parses the command line and dispatches it; each group of commands has its own module.
+//! The command `weave-ctl`, also called `weave` (cli.md), and the daemon that `weave-ctl launch`
+//! starts. This file parses the command line and dispatches it; each group of commands has its own
+//! module.
 
 #[macro_use]
 extern crate weave_client;
@@ -143,8 +144,8 @@ enum Command {
 }
 
 impl Command {
-    /// Returns whether the command may run although Docker's client is set up for another machine: it does not depend
-    /// on this host's state, or it can only be meant for this host.
+    /// Returns whether the command may run although Docker's client is set up for another machine:
+    /// it does not depend on this host's state, or it can only be meant for this host.
     fn skips_remote_docker_check(&self, env: &Env) -> bool {
         match self {
             Self::Launch(args) => args.is_daemon(env),
@@ -161,8 +162,8 @@ impl Command {
     }
 }
 
-/// Ignored arguments of a command that takes none: scripts pass arguments of `docker run` to some commands, and
-/// Weave Net ignores them.
+/// Ignored arguments of a command that takes none: scripts pass arguments of `docker run` to some
+/// commands, and Weave Net ignores them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Ignored {
     #[arg(hide = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -197,7 +198,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// With `--json`, prints the error of a command that has no result, so that scripts always get JSON.
+/// With `--json`, prints the error of a command that has no result, so that scripts always get
+/// JSON.
 fn print_json_error(args: &[String], failure: &Failure) {
     // The arguments of `run` belong to another program.
     let is_run = args
@@ -213,8 +215,8 @@ fn print_json_error(args: &[String], failure: &Failure) {
     }
 }
 
-/// Limits a static glibc to the name services that it contains. It would otherwise load the modules that
-/// /etc/nsswitch.conf names, and crash in those that were built for another version of glibc.
+/// Limits a static glibc to the name services that it contains. It would otherwise load the modules
+/// that /etc/nsswitch.conf names, and crash in those that were built for another version of glibc.
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 fn use_built_in_name_services() {
     unsafe extern "C" {
@@ -438,7 +440,8 @@ pub(crate) fn out(text: &str) {
     let _ = try_out(text);
 }
 
-/// Prints on standard output. Returns the error of a closed pipe, for commands that would never end otherwise.
+/// Prints on standard output. Returns the error of a closed pipe, for commands that would never end
+/// otherwise.
 fn try_out(text: &str) -> std::io::Result<()> {
     #[cfg(test)]
     tests::PRINTED.with_borrow_mut(|printed| printed.push_str(text));

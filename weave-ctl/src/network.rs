@@ -49,7 +49,8 @@ enum Action {
         /// Subnet that no other network of the cluster overlaps [default: a free one]
         #[arg(long, value_name = "CIDR", value_parser = Cidr::parse_subnet)]
         subnet: Option<Cidr>,
-        /// Address at which containers reach their own host and the outside [default: the first of the subnet]
+        /// Address at which containers reach their own host and the outside [default: the first of
+        /// the subnet]
         #[arg(long, value_name = "ADDRESS", requires = "subnet")]
         gateway: Option<Ipv4Addr>,
         /// Give the network no exit: through it, containers reach nothing outside its subnet

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use serde_json::json;
-use weave_config::{Layer, Origin, file};
+use weave_config::{Layer, OptionOrigin, file};
 use weave_launcher::launch::Flags;
 use weave_launcher::options;
 use weave_types::table;
@@ -118,7 +118,8 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Prints the configuration of the last start, or of the first one to come. Options that are set come first.
+/// Prints the configuration of the last start, or of the first one to come. Options that are set
+/// come first.
 fn show(args: &OptionsArgs, env: &Env) -> Outcome {
     let effective = options::effective(env)?;
 
@@ -126,7 +127,7 @@ fn show(args: &OptionsArgs, env: &Env) -> Outcome {
         out(&(serde_json::to_string_pretty(&effective).map_err(Failure::error)? + "\n"));
     } else {
         let mut entries: Vec<_> = effective.entries.into_iter().collect();
-        entries.sort_by_key(|(_, entry)| entry.origin == Origin::Default);
+        entries.sort_by_key(|(_, entry)| entry.origin == OptionOrigin::Default);
 
         let rows = entries.into_iter().map(|(key, entry)| {
             let value = entry.text();

@@ -1,4 +1,5 @@
-//! `weave password`: changes the password of a running cluster, host by host, without closing connections.
+//! `weave password`: changes the password of a running cluster, host by host, without closing
+//! connections.
 
 use std::path::PathBuf;
 
@@ -29,11 +30,13 @@ pub(crate) struct PasswordArgs {
 enum Step {
     /// Give this host a new password, and keep accepting the previous one
     Change {
-        /// File with the new password [default: prompt at a terminal, otherwise read standard input]
+        /// File with the new password [default: prompt at a terminal, otherwise read standard
+        /// input]
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
     },
-    /// List the neighbours that do not have this host's password; the exit status is 1 if there are any
+    /// List the neighbours that do not have this host's password; the exit status is 1 if there are
+    /// any
     Status {
         #[command(flatten)]
         format: Format,

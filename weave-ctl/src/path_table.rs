@@ -8,11 +8,14 @@ use weave_types::path_table::{PathHealth, PathTransport};
 use weave_types::units;
 
 use super::Failure;
-use super::client::Client;
+use super::client::DaemonClient;
 use super::terminal::Terminal;
 
 /// Requests the paths to all hosts, or to the one with this nickname or peer name.
-pub(super) async fn request(client: &Client, host: Option<&str>) -> Result<PathList, Failure> {
+pub(super) async fn request(
+    client: &DaemonClient,
+    host: Option<&str>,
+) -> Result<PathList, Failure> {
     let mut list = client
         .send(&ListPaths)
         .await

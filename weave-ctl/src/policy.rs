@@ -1,6 +1,7 @@
 //! `weave policy`, and the labels of `weave attach` (control.md 6).
 //!
-//! The subcommands send documents to the daemon, which distributes them to all hosts, and ask it for rules, verdicts and denials. This module reads the files and formats the answers.
+//! The subcommands send documents to the daemon, which distributes them to all hosts, and ask it
+//! for rules, verdicts and denials. This module reads the files and formats the answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,7 +19,7 @@ use weave_doctor::Severity;
 use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
-use super::client::Client;
+use super::client::DaemonClient;
 use super::terminal::{Format, READ_TIMEOUT, Terminal, with_progress};
 use super::{Env, Failure, Outcome, inspect, note, out, try_out};
 
@@ -57,8 +58,8 @@ enum Action {
             num_args = 1.., required = true
         )]
         files: Vec<String>,
-        /// Do not enforce the documents: only report what they would deny in 'weave policy watch'. Enforced documents
-        /// of the same name are replaced
+        /// Do not enforce the documents: only report what they would deny in 'weave policy watch'.
+        /// Enforced documents of the same name are replaced
         #[arg(long)]
         audit: bool,
     },
@@ -89,7 +90,8 @@ enum Action {
         #[command(flatten)]
         format: Format,
     },
-    /// Check whether a connection is allowed, and by which rule; the exit status is 2 if it is denied
+    /// Check whether a connection is allowed, and by which rule; the exit status is 2 if it is
+    /// denied
     #[command(
         after_help = "Examples:\n  weave policy check web db:5432\n  weave policy check shop/web 10.0.0.53:53/udp\n  weave policy check web example.org:443\n  weave policy check web db:icmp"
     )]
@@ -162,7 +164,9 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
             );
         }
         Action::Show { container, format } => {
-            let container = inspect::Resolver::new(env).address(container).await?;
+            let container = inspect::ClusterNameResolver::new(env)
+                .address(container)
+                .await?;
             format.show(&within(READ_TIMEOUT, client.send(&ShowRules { container })).await?);
         }
         Action::Check {
@@ -170,7 +174,7 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
             to: (to, port),
             format,
         } => {
-            let connections = inspect::Resolver::new(env)
+            let connections = inspect::ClusterNameResolver::new(env)
                 .connections(&from, &to, port)
                 .await?;
             check(&client, connections, format).await?;
@@ -182,7 +186,8 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Returns the table of documents, or a short paragraph for each if the table is wider than `width`.
+/// Returns the table of documents, or a short paragraph for each if the table is wider than
+/// `width`.
 fn list_text(list: &PolicyList, width: usize) -> String {
     let table = list.text(usize::MAX);
     let mut rows = table.lines().skip(1).take(list.documents.len());
@@ -212,7 +217,11 @@ fn list_text(list: &PolicyList, width: usize) -> String {
 }
 
 /// Prints the verdicts on connections, and fails if any is denied.
-async fn check(client: &Client, connections: Vec<CheckConnection>, format: Format) -> Outcome {
+async fn check(
+    client: &DaemonClient,
+    connections: Vec<CheckConnection>,
+    format: Format,
+) -> Outcome {
     let mut verdicts = Vec::new();
     let mut warnings = BTreeSet::new();
     for request in connections {
@@ -301,12 +310,13 @@ fn read_file(name: String) -> Result<PolicyFile, Failure> {
     }
 }
 
-/// Reads at most one byte more than a file may have, so that the caller notices one that is too large.
+/// Reads at most one byte more than a file may have, so that the caller notices one that is too
+/// large.
 fn read_limited(source: impl Read) -> io::Result<String> {
     io::read_to_string(source.take(MAX_FILE as u64 + 1))
 }
 
-async fn watch(client: &Client, format: Format) -> Outcome {
+async fn watch(client: &DaemonClient, format: Format) -> Outcome {
     let mut cursor = within(READ_TIMEOUT, client.send(&ListDenials { cursor: None }))
         .await?
         .cursor;
@@ -340,7 +350,7 @@ async fn watch(client: &Client, format: Format) -> Outcome {
     }
 }
 
-async fn ask<O: Operation>(client: &Client, request: &O) -> Result<O::Response, Failure> {
+async fn ask<O: Operation>(client: &DaemonClient, request: &O) -> Result<O::Response, Failure> {
     let message = Some("Waiting until the hosts enforce the policy ...");
     with_progress(message, client.send(request)).await
 }
@@ -358,7 +368,8 @@ pub(crate) struct LabelArgs {
     /// Namespace of the container in network policies [default: default]
     #[arg(long, value_parser = |text: &str| workload::check_name(text).map(|()| text.to_owned()))]
     namespace: Option<String>,
-    /// Label of the container in network policies; may be repeated. Attaching again replaces namespace and labels
+    /// Label of the container in network policies; may be repeated. Attaching again replaces
+    /// namespace and labels
     #[arg(long, value_name = "KEY=VALUE", value_parser = workload::parse_label)]
     label: Vec<(String, String)>,
 }

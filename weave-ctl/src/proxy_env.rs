@@ -62,8 +62,8 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Says what to do if the current directory has a Compose project that the proxy will not attach. The proxy warns as well,
-/// but Compose 1 does not print that.
+/// Says what to do if the current directory has a Compose project that the proxy will not attach.
+/// The proxy warns as well, but Compose 1 does not print that.
 fn note_compose_file() {
     let files =
         ["compose", "docker-compose"].map(|name| [format!("{name}.yaml"), format!("{name}.yml")]);
@@ -107,7 +107,8 @@ pub(super) async fn config(format: Format, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Shell commands for `weave env`. The previous `DOCKER_HOST` is saved, unless that is the proxy already.
+/// Shell commands for `weave env`. The previous `DOCKER_HOST` is saved, unless that is the proxy
+/// already.
 fn exports(address: &str, current: &str) -> String {
     let proxy = shell::quote(address);
     if current == address {

@@ -1,7 +1,7 @@
 //! `weave ps` (cli.md 4.14).
 
 use serde_json::json;
-use weave_operations::ps::{self, Entry, Row};
+use weave_operations::ps::{self, InterfaceRow, PsEntry};
 
 use crate::terminal::{Format, Terminal};
 use crate::{Env, Outcome, note, out};
@@ -12,8 +12,8 @@ use crate::{Env, Outcome, note, out};
 pub(crate) struct PsArgs {
     #[command(flatten)]
     pub format: Format,
-    /// Containers as in 'weave attach', weave:expose for the bridge, or weave:allids for all containers [default:
-    /// weave:expose weave:allids]
+    /// Containers as in 'weave attach', weave:expose for the bridge, or weave:allids for all
+    /// containers [default: weave:expose weave:allids]
     container: Vec<String>,
 }
 
@@ -23,13 +23,13 @@ pub(super) async fn ps(args: PsArgs, env: &Env) -> Outcome {
 
     for entry in list(args.container, env).await? {
         match entry {
-            Entry::Attached(row) if is_terminal || args.format.json => rows.push(row),
-            Entry::Attached(row) => out(&line(&row)),
-            Entry::NotAttached(name) if is_terminal || args.format.json => {
+            PsEntry::Attached(row) if is_terminal || args.format.json => rows.push(row),
+            PsEntry::Attached(row) => out(&line(&row)),
+            PsEntry::NotAttached(name) if is_terminal || args.format.json => {
                 note(&format!("{name} is not attached."))
             }
             // Scripts expect an empty line (cli.md 4.14).
-            Entry::NotAttached(_) => out("\n"),
+            PsEntry::NotAttached(_) => out("\n"),
         }
     }
 
@@ -43,14 +43,14 @@ pub(super) async fn ps(args: PsArgs, env: &Env) -> Outcome {
 }
 
 /// Lists the interfaces. A name that this host's runtimes do not know is resolved as in `weave ls`.
-async fn list(names: Vec<String>, env: &Env) -> Result<Vec<Entry>, crate::Failure> {
+async fn list(names: Vec<String>, env: &Env) -> Result<Vec<PsEntry>, crate::Failure> {
     let mut entries = Vec::new();
-    let mut resolver = crate::inspect::Resolver::new(env);
+    let mut resolver = crate::inspect::ClusterNameResolver::new(env);
 
     for entry in ps::list(names, env).await? {
         let ids = match &entry {
-            Entry::NotAttached(name) => resolver.local_ids(name).await,
-            Entry::Attached(_) => Vec::new(),
+            PsEntry::NotAttached(name) => resolver.local_ids(name).await,
+            PsEntry::Attached(_) => Vec::new(),
         };
         if ids.is_empty() {
             entries.push(entry);
@@ -62,12 +62,12 @@ async fn list(names: Vec<String>, env: &Env) -> Result<Vec<Entry>, crate::Failur
     Ok(entries)
 }
 
-fn to_json(row: &Row) -> serde_json::Value {
+fn to_json(row: &InterfaceRow) -> serde_json::Value {
     json!({"id": row.id, "name": row.name, "mac": row.mac, "addresses": row.addresses, "limits": row.limits})
 }
 
 /// Returns the line for scripts.
-fn line(row: &Row) -> String {
+fn line(row: &InterfaceRow) -> String {
     let cidrs: String = row.addresses.iter().map(|c| format!(" {c}")).collect();
     let limits: String = row
         .limits
@@ -78,7 +78,7 @@ fn line(row: &Row) -> String {
     format!("{} {}{cidrs}{limits}\n", row.id, row.mac)
 }
 
-fn cells(row: Row) -> [String; 4] {
+fn cells(row: InterfaceRow) -> [String; 4] {
     let name = if row.is_host() {
         "(this host)".to_owned()
     } else {
@@ -91,7 +91,7 @@ fn cells(row: Row) -> [String; 4] {
 }
 
 /// Formats the rows for people. The host is left out unless it has an address.
-fn table(mut rows: Vec<Row>) -> String {
+fn table(mut rows: Vec<InterfaceRow>) -> String {
     rows.retain(|row| !row.is_host() || !row.addresses.is_empty());
     let mut rows: Vec<_> = rows.into_iter().map(cells).collect();
     rows.sort();
@@ -113,7 +113,7 @@ mod tests {
     fn output_format() {
         let mac = "7a:00:00:00:00:01";
         let line = |id: &str, mac: &str, cidrs: &[weave_types::address::IpNetwork], limits| {
-            line(&Row {
+            line(&InterfaceRow {
                 id: id.to_owned(),
                 name: None,
                 mac: mac.to_owned(),

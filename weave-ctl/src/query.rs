@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use weave_api_types::v1::services::ListServices;
 use weave_client::within;
-use weave_compat::status::Page;
+use weave_compat::status::StatusPage;
 
-use super::client::{Client, Reply, segment};
+use super::client::{DaemonClient, HttpReply, segment};
 use super::terminal::{self, Format, READ_TIMEOUT, Terminal};
 use super::{Env, Failure, Outcome, out, path_table};
 
@@ -21,7 +21,8 @@ const SERVICES: &str = "services";
     weave status --watch\n  weave status ipam --json"
 )]
 pub(crate) struct StatusArgs {
-    /// Page: dns, ipam, paths [HOST], services, or Weave Net's targets, connections and peers; see also 'weave hosts' [default: a summary]
+    /// Page: dns, ipam, paths [HOST], services, or Weave Net's targets, connections and peers; see
+    /// also 'weave hosts' [default: a summary]
     #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
     page: Vec<String>,
     #[command(flatten)]
@@ -103,7 +104,8 @@ pub(super) async fn status(args: &StatusArgs, env: &Env) -> Outcome {
 }
 
 impl StatusArgs {
-    /// Empty line before and after the summary, which Weave Net printed even if the daemon was not running.
+    /// Empty line before and after the summary, which Weave Net printed even if the daemon was not
+    /// running.
     fn frame(&self) -> &'static str {
         match self.output {
             Output::Text if self.page.is_empty() => "\n",
@@ -113,7 +115,11 @@ impl StatusArgs {
 }
 
 /// Requests a status page and formats it for output.
-async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<String, Failure> {
+async fn page(
+    args: &StatusArgs,
+    client: &DaemonClient,
+    terminal: Terminal,
+) -> Result<String, Failure> {
     if let Some((first, hosts)) = args.page.split_first()
         && first == PATHS
         && hosts.len() <= 1
@@ -145,7 +151,7 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
 
     let accept = (args.output == Output::Json).then_some("application/json");
     let response = client.request_accepting("GET", &path, &[], accept).await;
-    if let Ok(Reply { status: 404, .. }) = response {
+    if let Ok(HttpReply { status: 404, .. }) = response {
         let page = args.page.join(" ");
         let hint = similar_page(&page);
         let unknown = format!("Invalid 'weave status' sub-command: {page}\n{hint}");
@@ -163,7 +169,7 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
 
 /// Names of the status pages other than the summary.
 pub(super) fn status_pages() -> impl Iterator<Item = &'static str> {
-    Page::ALL
+    StatusPage::ALL
         .iter()
         .filter_map(|(path, _)| path.strip_prefix("/status/"))
         .chain([PATHS, SERVICES])
@@ -181,7 +187,7 @@ pub(super) async fn report(args: &ReportArgs, env: &Env) -> Outcome {
 }
 
 /// Returns the daemon's report, as JSON or through a template.
-async fn rendered_report(format: Option<&str>, client: &Client) -> Result<String, Failure> {
+async fn rendered_report(format: Option<&str>, client: &DaemonClient) -> Result<String, Failure> {
     let json = client.outcome(client.request_report().await)?;
     let Some(format) = format else {
         return Ok(json);
@@ -200,7 +206,7 @@ pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
     ));
 
     if args.format.json {
-        let weave_facts::build::Formats {
+        let weave_facts::build::FormatVersions {
             protocol,
             data,
             api,

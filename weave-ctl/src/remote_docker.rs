@@ -1,8 +1,8 @@
-//! Detection of a Docker client that is set up for another machine, by `DOCKER_HOST`, `-H` in `DOCKER_CLIENT_ARGS`,
-//! or a Docker context.
+//! Detection of a Docker client that is set up for another machine, by `DOCKER_HOST`, `-H` in
+//! `DOCKER_CLIENT_ARGS`, or a Docker context.
 //!
-//! Weave Net ran its commands on that machine (cli.md 1.1). This command always works on the local host, so it
-//! refuses instead of changing the wrong machine.
+//! Weave Net ran its commands on that machine (cli.md 1.1). This command always works on the local
+//! host, so it refuses instead of changing the wrong machine.
 
 use std::fs;
 use std::net::{ToSocketAddrs as _, UdpSocket};
@@ -65,7 +65,8 @@ fn current_context(docker: &DockerEnv) -> Option<String> {
     config.get("currentContext")?.as_str().map(str::to_owned)
 }
 
-/// Endpoint of a Docker context, from the configuration of the `docker` command; `None` for the default endpoint.
+/// Endpoint of a Docker context, from the configuration of the `docker` command; `None` for the
+/// default endpoint.
 fn context_endpoint(config_dir: &Path, name: &str) -> Option<String> {
     let found = fs::read_dir(config_dir.join("contexts/meta"))
         .ok()?
@@ -96,8 +97,8 @@ fn host(endpoint: &str) -> Option<&str> {
     Some(host).filter(|host| !host.is_empty())
 }
 
-/// Returns whether the host is another machine. A name that cannot be resolved counts as another machine, so that a
-/// command for that name never changes the local host.
+/// Returns whether the host is another machine. A name that cannot be resolved counts as another
+/// machine, so that a command for that name never changes the local host.
 fn is_other_machine(host: &str) -> bool {
     let mut found = (host, 0).to_socket_addrs().into_iter().flatten();
     !found.any(|address| UdpSocket::bind((address.ip(), 0)).is_ok())

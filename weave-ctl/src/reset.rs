@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal as _};
 
-use weave_launcher::reset::{self, Settings};
+use weave_launcher::reset::{self, ResetSettings};
 
 use crate::{Env, Outcome};
 
@@ -14,7 +14,8 @@ use crate::{Env, Outcome};
     Examples:\n  weave reset\n  weave reset --force"
 )]
 pub(crate) struct ResetArgs {
-    /// Reset even if the daemon is not running; its addresses are then not handed over to another peer
+    /// Reset even if the daemon is not running; its addresses are then not handed over to another
+    /// peer
     #[arg(long)]
     force: bool,
     /// Do not ask for confirmation at a terminal
@@ -23,7 +24,7 @@ pub(crate) struct ResetArgs {
 }
 
 pub(super) async fn reset(args: &ResetArgs, env: &Env) -> Outcome {
-    let settings = Settings {
+    let settings = ResetSettings {
         force: args.force,
         asks_first: !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal(),
     };

@@ -1,7 +1,8 @@
-//! `weave run`: `docker run --detach` through the daemon's Docker API proxy, which attaches the container to the
-//! network before its command begins.
+//! `weave run`: `docker run --detach` through the daemon's Docker API proxy, which attaches the
+//! container to the network before its command begins.
 //!
-//! The command existed in the first releases of Weave Net. Output and exit status are those of `docker run`.
+//! The command existed in the first releases of Weave Net. Output and exit status are those of
+//! `docker run`.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -94,8 +95,8 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
     // Docker uses the last `--detach`, so users can override this one with `--detach=false`.
     let mut command = vec!["run".to_owned(), "--detach".to_owned()];
 
-    // An empty WEAVE_CIDR attaches the container even if the daemon runs with --no-default-ipalloc. If the variable
-    // is set twice, the first value is used.
+    // An empty WEAVE_CIDR attaches the container even if the daemon runs with --no-default-ipalloc.
+    // If the variable is set twice, the first value is used.
     if !addresses.is_empty() || !rest.iter().any(|arg| arg.contains(CIDR_VARIABLE)) {
         command.push(format!("--env={CIDR_VARIABLE}={}", addresses.join(" ")));
     }

@@ -1,8 +1,9 @@
-//! `weave service`: forwards ports into, out of and through the weave network (docs/reference/services.md).
+//! `weave service`: forwards ports into, out of and through the weave network
+//! (docs/reference/services.md).
 
 use weave_api_types::v1::services::ListServices;
 use weave_client::within;
-use weave_operations::service::{self, Definition};
+use weave_operations::service::{self, ServiceDefinition};
 
 use crate::terminal::{Format, READ_TIMEOUT};
 use crate::{Env, Outcome, out};
@@ -28,7 +29,8 @@ enum Action {
         after_help = "Examples:\n  weave service export eth0:2211 web:4422\n  weave service export 53/udp dns1:53 dns2:53"
     )]
     Export(NewService),
-    /// Make an external service available to all containers, and print its name: HOST.weave.local:PORT
+    /// Make an external service available to all containers, and print its name:
+    /// HOST.weave.local:PORT
     #[command(after_help = "Examples:\n  weave service import 3322 db.example.com:2211")]
     Import(NewService),
     /// Replace the targets of a service; open TCP connections stay with the old ones
@@ -51,7 +53,8 @@ enum Action {
 
 #[derive(Debug, clap::Args)]
 struct Mapping {
-    /// Port on this host: [INTERFACE: or ADDRESS:]PORT[/tcp or /udp]; an import has no interface or address
+    /// Port on this host: [INTERFACE: or ADDRESS:]PORT[/tcp or /udp]; an import has no interface or
+    /// address
     port: String,
     /// Servers across which connections are balanced: NAME:PORT, CONTAINER:PORT or ADDRESS:PORT
     #[arg(required = true, value_name = "TARGET")]
@@ -65,7 +68,8 @@ struct NewService {
     /// Do not probe whether the targets are up
     #[arg(long)]
     no_check: bool,
-    /// Always use this host's address as the source towards the targets, even if the client's could be preserved
+    /// Always use this host's address as the source towards the targets, even if the client's could
+    /// be preserved
     #[arg(long)]
     masquerade: bool,
 }
@@ -89,7 +93,7 @@ pub(super) async fn service(args: ServiceArgs, env: &Env) -> Outcome {
     }
 }
 
-impl From<NewService> for Definition {
+impl From<NewService> for ServiceDefinition {
     fn from(new: NewService) -> Self {
         Self {
             port: new.mapping.port,

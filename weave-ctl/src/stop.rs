@@ -1,6 +1,6 @@
 //! `weave stop` (cli.md 4.15): ends the daemon; bridge, addresses and fast path stay.
 
-use weave_launcher::stop::{self, Purpose};
+use weave_launcher::stop::{self, StopPurpose};
 
 use crate::{Env, Outcome};
 
@@ -10,32 +10,34 @@ use crate::{Env, Outcome};
     Back to Weave Net 2.8:\n  \
     weave-ctl stop --for-weave-net && weave launch ...")]
 pub(crate) struct StopArgs {
-    /// Keep forwarding traffic on the fast path for about a minute, until the next launch; sleeve stops
+    /// Keep forwarding traffic on the fast path for about a minute, until the next launch; sleeve
+    /// stops
     #[arg(long)]
     keep_traffic: bool,
-    /// Prepare this host for going back to Weave Net 2, and give it the current addresses; containers keep their
-    /// interfaces. Set WEAVE_NO_FASTDP here if that launch will use it
+    /// Prepare this host for going back to Weave Net 2, and give it the current addresses;
+    /// containers keep their interfaces. Set WEAVE_NO_FASTDP here if that launch will use it
     #[arg(long, conflicts_with = "keep_traffic")]
     for_weave_net: bool,
     /// Write the state for Weave Net 2 to PREFIXdata.db instead of its container weavedb
     #[arg(long, value_name = "PREFIX", requires = "for_weave_net")]
     db_prefix: Option<String>,
-    /// For the scripts of packages: disconnect all containers, and remove all of Docker's weave networks
+    /// For the scripts of packages: disconnect all containers, and remove all of Docker's weave
+    /// networks
     #[arg(long, hide = true, conflicts_with_all = ["keep_traffic", "for_weave_net"])]
     for_uninstall: bool,
 }
 
 pub(super) async fn stop(args: &StopArgs, env: &Env) -> Outcome {
     let purpose = if args.keep_traffic {
-        Purpose::Relaunch
+        StopPurpose::Relaunch
     } else if args.for_weave_net {
-        Purpose::WeaveNet {
+        StopPurpose::WeaveNet {
             db_prefix: args.db_prefix.as_deref(),
         }
     } else if args.for_uninstall {
-        Purpose::Uninstall
+        StopPurpose::Uninstall
     } else {
-        Purpose::Shutdown
+        StopPurpose::Shutdown
     };
 
     stop::stop(purpose, env).await

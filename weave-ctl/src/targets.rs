@@ -43,7 +43,8 @@ pub(crate) struct PrimeArgs {}
     refused: see 'weave hosts'. The command waits until the cluster has detected that the host is down.\n\nExample:\n  weave rmpeer host3"
 )]
 pub(crate) struct RmpeerArgs {
-    /// Remove the peer even if it is still connected. Other hosts may then allocate addresses that its containers use
+    /// Remove the peer even if it is still connected. Other hosts may then allocate addresses that
+    /// its containers use
     #[arg(long)]
     force: bool,
     /// Nickname or internal name of the peer
@@ -95,7 +96,8 @@ pub(super) async fn prime(env: &Env) -> Outcome {
     primed.await.map(drop)
 }
 
-/// Says what `rmpeer` leaves undone. Weave Net's scripts expect it to succeed even for an unknown peer.
+/// Says what `rmpeer` leaves undone. Weave Net's scripts expect it to succeed even for an unknown
+/// peer.
 fn removal_warning(report: &Report, peer: &str) -> Option<String> {
     let mut hosts = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
     if let Some(host) = hosts.find(|host| host.name == peer || host.nick_name == peer) {

@@ -1,4 +1,5 @@
-//! What all reading commands share: `--json`, time limits, colours, tables, and pages that are refreshed.
+//! What all reading commands share: `--json`, time limits, colours, tables, and pages that are
+//! refreshed.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -14,7 +15,8 @@ const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
 /// Time limit of a command that reads the state of this host.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same for commands that boot scripts run, which wait up to a minute for a daemon that is starting.
+/// The same for commands that boot scripts run, which wait up to a minute for a daemon that is
+/// starting.
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(65);
 /// Width of a terminal whose size is unknown, and of paragraphs in a pipe.
 const DEFAULT_WIDTH: usize = 80;
@@ -87,7 +89,8 @@ impl Terminal {
         }
     }
 
-    /// Formats a table. Returns the text of the headings, then that of each row, coloured by its severity.
+    /// Formats a table. Returns the text of the headings, then that of each row, coloured by its
+    /// severity.
     pub fn table<const N: usize>(
         self,
         headings: [&str; N],
@@ -117,8 +120,9 @@ pub async fn with_progress<T>(message: Option<&str>, request: impl Future<Output
     request.await
 }
 
-/// Prints the page at an interval, until Ctrl-C or until standard output is closed. An error ends the command only at
-/// the first attempt. Later errors are printed instead of the page, because the daemon may be restarting.
+/// Prints the page at an interval, until Ctrl-C or until standard output is closed. An error ends
+/// the command only at the first attempt. Later errors are printed instead of the page, because the
+/// daemon may be restarting.
 pub async fn watch(
     terminal: Terminal,
     every: Duration,

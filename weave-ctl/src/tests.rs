@@ -1,4 +1,5 @@
-//! Tests of the command line: arguments, output and exit status, with a real node behind the control interface.
+//! Tests of the command line: arguments, output and exit status, with a real node behind the
+//! control interface.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,12 +8,12 @@ use std::collections::{BTreeSet, HashMap};
 use tokio::sync::oneshot;
 use weave_api::for_tests::{self, bare_config, config, router, router_with, start};
 use weave_api::http::control_router;
-use weave_compat::status::Page;
+use weave_compat::status::StatusPage;
 use weave_http::{Listener, serve};
 use weave_testkit::golden;
 
 use super::*;
-use weave_api::launched::Launched;
+use weave_api::launched::LaunchedOptions;
 
 thread_local! {
     /// Standard output of the current test.
@@ -45,8 +46,8 @@ pub async fn control(routes: axum::Router) -> Control {
 }
 
 impl Control {
-    pub fn client(&self) -> client::Client {
-        client::Client::new(&self.address, self.run_dir.path())
+    pub fn client(&self) -> client::DaemonClient {
+        client::DaemonClient::new(&self.address, self.run_dir.path())
     }
 
     fn env(&self) -> Env {
@@ -169,7 +170,8 @@ fn the_specification_names_every_command_and_option() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// The parser accepts every option in the table for `launch` in docs/reference/compatibility.md, including refused ones.
+/// The parser accepts every option in the table for `launch` in docs/reference/compatibility.md,
+/// including refused ones.
 #[test]
 fn launch_accepts_all_documented_options() {
     let text = include_str!("../../docs/reference/compatibility.md");
@@ -228,7 +230,7 @@ async fn exit_status_and_text_of_each_response() {
     drop(control);
     // The listener closes a moment after its server.
     let refused = loop {
-        let asked = client::Client::new(&address, run_dir.path())
+        let asked = client::DaemonClient::new(&address, run_dir.path())
             .call("GET", "/ring", &[])
             .await;
         match asked {
@@ -242,8 +244,8 @@ async fn exit_status_and_text_of_each_response() {
         "weave container is not present. Have you launched it?"
     );
 
-    let _lock = weave_linux::process::lock::Lock::acquire(run_dir.path()).unwrap();
-    let refused = client::Client::new(&address, run_dir.path())
+    let _lock = weave_linux::process::lock::DaemonLock::acquire(run_dir.path()).unwrap();
+    let refused = client::DaemonClient::new(&address, run_dir.path())
         .without_waiting()
         .call("GET", "/ring", &[])
         .await
@@ -258,9 +260,9 @@ async fn exit_status_and_text_of_each_response() {
 #[tokio::test]
 async fn commands_wait_for_a_starting_daemon() {
     let dir = tempfile::tempdir().unwrap();
-    let _lock = weave_linux::process::lock::Lock::acquire(dir.path()).unwrap();
+    let _lock = weave_linux::process::lock::DaemonLock::acquire(dir.path()).unwrap();
     let path = dir.path().join("s").to_str().unwrap().to_owned();
-    let client = client::Client::new(&path, dir.path());
+    let client = client::DaemonClient::new(&path, dir.path());
 
     let mut call = std::pin::pin!(client.call("GET", "/ipinfo/defaultsubnet", &[]));
     let early = tokio::time::timeout(std::time::Duration::from_millis(200), &mut call).await;
@@ -275,18 +277,20 @@ async fn commands_wait_for_a_starting_daemon() {
     assert_eq!(call.await.unwrap(), "10.32.0.0/12");
 }
 
-/// Commands use the control address that the daemon has published. If the environment gives a wrong address, the error
-/// names the right one.
+/// Commands use the control address that the daemon has published. If the environment gives a wrong
+/// address, the error names the right one.
 #[tokio::test]
 async fn commands_find_a_daemon_at_another_address() {
     let control = control(router_with(golden::report("04-three-dns.h1"))).await;
     let run_dir = control.run_dir.path();
-    let _lock = weave_linux::process::lock::Lock::acquire(run_dir).unwrap();
+    let _lock = weave_linux::process::lock::DaemonLock::acquire(run_dir).unwrap();
 
     let launched = |http_addr: &str| {
         let bridge = "wv".to_owned();
         let http_addr = Some(http_addr.to_owned());
-        Launched { bridge, http_addr }.write(run_dir).unwrap();
+        LaunchedOptions { bridge, http_addr }
+            .write(run_dir)
+            .unwrap();
     };
     let at = |http_addr: &str| {
         let run_dir = run_dir.to_str().unwrap();
@@ -346,7 +350,7 @@ async fn requests_over_a_unix_socket() {
         std::future::pending(),
     ));
 
-    let client = client::Client::new(&path, dir.path());
+    let client = client::DaemonClient::new(&path, dir.path());
     assert_eq!(
         client
             .call("GET", "/ipinfo/defaultsubnet", &[])
@@ -391,7 +395,7 @@ async fn targets_and_peers() {
         assert_eq!(run_in(&control, args).await, Ok(()), "{args}");
         let report = node
             .node
-            .report(weave_node::Detail::All)
+            .report(weave_node::ReportDetail::All)
             .await
             .unwrap()
             .report;
@@ -513,10 +517,10 @@ async fn status_pages_as_json() {
     let report: weave_api_types::Report = golden::report("04-three-dns.h1");
     let control = control(router_with(report.clone())).await;
     for (args, page) in [
-        ("status -o json", Page::Summary),
-        ("status --json", Page::Summary),
-        ("status connections --output json", Page::Connections),
-        ("status --output=json ipam", Page::Ipam),
+        ("status -o json", StatusPage::Summary),
+        ("status --json", StatusPage::Summary),
+        ("status connections --output json", StatusPage::Connections),
+        ("status --output=json ipam", StatusPage::Ipam),
     ] {
         assert_eq!(run_in(&control, args).await, Ok(()), "{args}");
         let value: serde_json::Value = serde_json::from_str(&printed()).unwrap();

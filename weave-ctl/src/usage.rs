@@ -1,4 +1,5 @@
-//! The usage text (cli.md 1.3): one screen of commands, with the descriptions from their definitions.
+//! The usage text (cli.md 1.3): one screen of commands, with the descriptions from their
+//! definitions.
 
 use clap::CommandFactory as _;
 
@@ -123,7 +124,8 @@ fn names_after<'a>(heading: &str, names: impl IntoIterator<Item = &'a str>) -> S
     text
 }
 
-/// Last line of an error about wrong arguments. The usage text would scroll the reason out of sight.
+/// Last line of an error about wrong arguments. The usage text would scroll the reason out of
+/// sight.
 pub(crate) const HINT: &str =
     "'weave help' lists the commands, 'weave <command> --help' explains one.";
 

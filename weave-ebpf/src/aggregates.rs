@@ -1,7 +1,7 @@
 //! Counters of who talks to whom (control.md 9.2).
 //!
-//! A hash map costs too much for every packet. An array therefore remembers the flows that were seen lately, and only their
-//! first packet in some seconds goes on to the map.
+//! A hash map costs too much for every packet. An array therefore remembers the flows that were
+//! seen lately, and only their first packet in some seconds goes on to the map.
 #![expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy of a key would need the stack"
@@ -33,7 +33,8 @@ const ACK: u32 = 0x1000;
 const SAMPLE: u32 = 1024;
 /// Silence after which a flow without a handshake counts as a new one, in ticks.
 const SILENCE: u32 = 32 * SAMPLE;
-/// Low bits of a timestamp in `AGGR_FLOWS`, which are reused to record the directions that have been sampled since then.
+/// Low bits of a timestamp in `AGGR_FLOWS`, which are reused to record the directions that have
+/// been sampled since then.
 const DIRECTIONS: u32 = 3;
 
 #[btf_map]
@@ -56,8 +57,8 @@ pub static AGGR_FLAGS: Array<u32, 2> = Array::new();
 #[btf_map]
 pub static AGGR_EVENTS: RingBuf<u32, 65536> = RingBuf::new();
 
-/// Recent flows, by their hash. The upper half of a value is more of the hash, the lower half the tick of the last sample
-/// with [`DIRECTIONS`].
+/// Recent flows, by their hash. The upper half of a value is more of the hash, the lower half the
+/// tick of the last sample with [`DIRECTIONS`].
 #[btf_map]
 pub static AGGR_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 
@@ -74,8 +75,8 @@ pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) 
     });
 }
 
-/// `flags` are those of [`AggregateKey`], as if the frame's sender were the client. The function is global, so that the verifier
-/// checks it once.
+/// `flags` are those of [`AggregateKey`], as if the frame's sender were the client. The function is
+/// global, so that the verifier checks it once.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -88,7 +89,8 @@ pub unsafe extern "C" fn count_aggregate(skb: *mut __sk_buff, port: u32, flags: 
     .into()
 }
 
-/// Returns whether the frame needs no counting. This is a shortcut of [`observe`] for the most common ones.
+/// Returns whether the frame needs no counting. This is a shortcut of [`observe`] for the most
+/// common ones.
 #[inline(always)]
 fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
     const PORTS: usize = ETH_LEN + Ipv4Hdr::LEN;
@@ -126,7 +128,8 @@ struct Recent {
 }
 
 impl Recent {
-    /// `ports`: those of the container and of the other end, as in the header of a packet that it sends.
+    /// `ports`: those of the container and of the other end, as in the header of a packet that it
+    /// sends.
     #[inline(always)]
     fn find(remote: u64, ports: u32, ifindex: u32, protocol: u8, flags: u8) -> Option<Self> {
         let mix = |value: u64| value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -135,7 +138,8 @@ impl Recent {
         let hash = mix(mix(remote).rotate_left(32) ^ rest);
         let slot = AGGR_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
 
-        // SAFETY: a plain helper call, and an aligned integer of a map, which all CPUs read and write as a whole.
+        // SAFETY: a plain helper call, and an aligned integer of a map, which all CPUs read and
+        // write as a whole.
         let (now, found) = unsafe { (bpf_jiffies64() as u32, slot.read_volatile()) };
         let now = now & !DIRECTIONS;
         let age = if (found >> 32) as u32 == (hash >> 17) as u32 {
@@ -211,7 +215,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     // The ports of the frame's source and destination.
     let (from, to) = match (protocol, read::<u32>(ctx, at)?) {
         (TCP | UDP | SCTP, word) => (u16::from_be(word as u16), u16::from_be((word >> 16) as u16)),
-        // ICMP has no ports, so an echo request counts as going from a client port, derived from its identifier, to port 0.
+        // ICMP has no ports, so an echo request counts as going from a client port, derived from
+        // its identifier, to port 0.
         (ICMP | ICMPV6, word) => {
             let id = (read::<u32>(ctx, at + 4)? as u16) | FIRST_CLIENT_PORT;
             match word as u8 {
@@ -254,7 +259,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     }
 
     let is_syn = tcp & (SYN | ACK) == SYN;
-    // A flow without a handshake is new unless it answers a known aggregate. An echo reply is never new.
+    // A flow without a handshake is new unless it answers a known aggregate. An echo reply is never
+    // new.
     let mut is_new = is_syn || (protocol != TCP && recent.age >= SILENCE && (from != 0 || to == 0));
     let mut key = AggregateKey {
         remote,
@@ -278,8 +284,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
 
     let counts = match counts {
         Some(counts) => counts,
-        // The flow may be older than the entries. Its server is taken to have the lower port, if either has a low one. Only
-        // the container's own packets show that it takes part.
+        // The flow may be older than the entries. Its server is taken to have the lower port, if
+        // either has a low one. Only the container's own packets show that it takes part.
         None if is_new
             || (flags == AggregateKey::OUTBOUND
                 && tcp & SYN == 0

@@ -1,8 +1,8 @@
-//! Allowed addresses of the hosts in a cluster with host keys: applies the rules of [`weave_common::allowed`] to the frames
-//! that leave and arrive (wire.md 13.11).
+//! Allowed addresses of the hosts in a cluster with host keys: applies the rules of
+//! [`weave_common::allowed`] to the frames that leave and arrive (wire.md 13.11).
 //!
-//! A frame is parsed into `PACKET`, from which the other functions read it: it would not fit on the stack, and global
-//! functions of Linux 5.10 take no pointers.
+//! A frame is parsed into `PACKET`, from which the other functions read it: it would not fit on the
+//! stack, and global functions of Linux 5.10 take no pointers.
 
 use core::mem::offset_of;
 
@@ -15,9 +15,10 @@ use bytemuck::Pod;
 use network_types::eth::EthHdr;
 use network_types::ip::Ipv6Hdr;
 use weave_common::allowed::{
-    Admission, Audience, Authority, Entry, Frame, Key, Packet, Route, Table,
+    Admission, AllowedEntry, AllowedKey, AllowedTable, Audience, Frame, FrameRoute, MacAuthority,
+    Packet,
 };
-use weave_common::{Config, Ipv6, MAX_PEERS, MacEntry, Refusal};
+use weave_common::{Config, Ipv6, MAX_PEERS, MacEntry, RefusedFrame};
 
 use crate::flow_cache::Entry::{Hit, Miss};
 use crate::flow_cache::{self, SLOTS, Slot};
@@ -61,8 +62,8 @@ pub fn relays_floods(config: &Config) -> bool {
     config.flags & Config::SHARES_TREE != 0
 }
 
-/// Returns the peer that gets a frame of this host, or [`ALL`] or [`NOBODY`]. `by_mac` is the peer of the destination MAC
-/// address, or [`ALL`]. Refusals are counted.
+/// Returns the peer that gets a frame of this host, or [`ALL`] or [`NOBODY`]. `by_mac` is the peer
+/// of the destination MAC address, or [`ALL`]. Refusals are counted.
 #[inline(always)]
 pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     if !is_on(config) {
@@ -92,7 +93,8 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     peer
 }
 
-/// Returns whether [`route`] would choose the peer of the destination MAC address, and count nothing.
+/// Returns whether [`route`] would choose the peer of the destination MAC address, and count
+/// nothing.
 #[inline(always)]
 pub fn agrees(ctx: &TcContext, config: &Config, by_mac: u32) -> bool {
     if !is_on(config) {
@@ -103,11 +105,12 @@ pub fn agrees(ctx: &TcContext, config: &Config, by_mac: u32) -> bool {
     route_packet(by_mac) == by_mac && admit_packet(config.short_id, 0) != Admission::Refused as u32
 }
 
-/// Returns the authority of a frame from the peer `src`; `None` if the frame is refused, which is counted.
+/// Returns the authority of a frame from the peer `src`; `None` if the frame is refused, which is
+/// counted.
 #[inline(always)]
-pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Option<Authority> {
+pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Option<MacAuthority> {
     if !is_on(config) {
-        return Some(Authority::Unchecked);
+        return Some(MacAuthority::Unchecked);
     }
 
     let question = src | if is_relayed { ADMIT_RELAYED } else { ADMIT };
@@ -119,7 +122,7 @@ pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Op
     }
 
     if admission != Admission::Refused as u32 {
-        return Some(Authority::of(
+        return Some(MacAuthority::of(
             admission == Admission::Granted as u32,
             is_relayed,
         ));
@@ -135,14 +138,15 @@ pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Op
     None
 }
 
-/// As [`admit`], for a frame at byte `start` that comes from `src` itself. Returns `None`, and counts nothing, unless the result
-/// follows from the source address alone, and so may be cached.
+/// As [`admit`], for a frame at byte `start` that comes from `src` itself. Returns `None`, and
+/// counts nothing, unless the result follows from the source address alone, and so may be cached.
 #[inline(always)]
-pub fn admit_by_address(ctx: &TcContext, start: u32, src: u32) -> Option<Authority> {
+pub fn admit_by_address(ctx: &TcContext, start: u32, src: u32) -> Option<MacAuthority> {
     parse(ctx, start);
     let admission = admit_packet(src, 0);
     let is_granted = admission == Admission::Granted as u32;
-    (is_granted || admission == Admission::Owned as u32).then_some(Authority::of(is_granted, false))
+    (is_granted || admission == Admission::Owned as u32)
+        .then_some(MacAuthority::of(is_granted, false))
 }
 
 /// Gives a frame the MAC address of the interface on this host that has its destination address,
@@ -158,7 +162,8 @@ pub fn readdress(ctx: &TcContext) -> Option<&'static MacEntry> {
     store(ctx, &address).then_some(to)
 }
 
-/// Returns whether a flood is kept from a neighbour, and counts that. A neighbour that passes floods on needs all of them.
+/// Returns whether a flood is kept from a neighbour, and counts that. A neighbour that passes
+/// floods on needs all of them.
 #[inline(always)]
 pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     if !config().is_some_and(|config| is_on(config) && !relays_floods(config)) {
@@ -166,7 +171,7 @@ pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     }
 
     parse(ctx, 0);
-    let has_entry = |packet: &Packet| look_up(Key::HIDDEN | neighbour, packet.source()) != 0;
+    let has_entry = |packet: &Packet| look_up(AllowedKey::HIDDEN | neighbour, packet.source()) != 0;
     let is_hidden = PACKET.get(0).is_some_and(has_entry);
     if is_hidden {
         count!(flood_hidden);
@@ -175,8 +180,9 @@ pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     is_hidden
 }
 
-/// Returns [`ALL`] if a flood follows the spanning tree, which ARP and neighbour discovery do not in a partial mesh. For these
-/// it returns the peer that owns the requested address, or else [`NOBODY`].
+/// Returns [`ALL`] if a flood follows the spanning tree, which ARP and neighbour discovery do not
+/// in a partial mesh. For these it returns the peer that owns the requested address, or else
+/// [`NOBODY`].
 #[inline(always)]
 pub fn flood_route(ctx: &TcContext, config: &Config) -> u32 {
     if !is_on(config) || !relays_floods(config) {
@@ -203,34 +209,35 @@ impl Frame for Inner {
 /// Contents of `ALLOWED`, with short IDs for the hosts.
 struct Trie;
 
-impl Table for Trie {
+impl AllowedTable for Trie {
     type Host = u32;
 
     #[inline(always)]
     fn owns(&self, host: u32, ip: Ipv6) -> bool {
-        let entry = look_up(Key::HOLDERS, ip) & (Entry::OWNER | Entry::SHORT_ID);
-        entry == Entry::OWNER | host as u16
+        let entry =
+            look_up(AllowedKey::HOLDERS, ip) & (AllowedEntry::OWNER | AllowedEntry::SHORT_ID);
+        entry == AllowedEntry::OWNER | host as u16
     }
 
     #[inline(always)]
     fn is_granted(&self, host: u32, ip: Ipv6) -> bool {
-        look_up(Key::GRANTS | host, ip) != 0
+        look_up(AllowedKey::GRANTS | host, ip) != 0
     }
 
     #[inline(always)]
     fn is_foreign(&self, host: u32, ip: Ipv6) -> bool {
-        look_up(Key::HIDDEN | host, ip) != 0
+        look_up(AllowedKey::HIDDEN | host, ip) != 0
     }
 
     #[inline(always)]
     fn holder(&self, ip: Ipv6) -> Option<u32> {
-        let entry = look_up(Key::HOLDERS, ip);
-        (entry & Entry::HOST != 0).then_some((entry & Entry::SHORT_ID).into())
+        let entry = look_up(AllowedKey::HOLDERS, ip);
+        (entry & AllowedEntry::HOST != 0).then_some((entry & AllowedEntry::SHORT_ID).into())
     }
 
     #[inline(always)]
     fn is_broadcast(&self, ip: Ipv6) -> bool {
-        look_up(Key::HOLDERS, ip) & Entry::BROADCAST != 0
+        look_up(AllowedKey::HOLDERS, ip) & AllowedEntry::BROADCAST != 0
     }
 }
 
@@ -252,8 +259,8 @@ fn look_up(space: u32, ip: Ipv6) -> u16 {
     allowed_entry(space, ip[0], ip[1]) as u16
 }
 
-// The functions without mangled names are global, so that the verifier checks them once and not at each call. They must return
-// a value, which `black_box` keeps the compiler from removing.
+// The functions without mangled names are global, so that the verifier checks them once and not at
+// each call. They must return a value, which `black_box` keeps the compiler from removing.
 
 /// Parses the frame at byte `start` into `PACKET`.
 ///
@@ -294,9 +301,9 @@ extern "C" fn route_packet(by_mac: u32) -> u32 {
     };
 
     match packet.route(&Trie, (by_mac != ALL).then_some(by_mac)) {
-        Route::ByMac => by_mac,
-        Route::To(peer) => peer,
-        Route::Refused => NOBODY,
+        FrameRoute::ByMac => by_mac,
+        FrameRoute::To(peer) => peer,
+        FrameRoute::Refused => NOBODY,
     }
 }
 
@@ -314,7 +321,8 @@ extern "C" fn route_flood(own_id: u32) -> u32 {
     }
 }
 
-/// Records the source address of `PACKET`, or its destination, as one that a peer lacks, so that `weave doctor` can name it.
+/// Records the source address of `PACKET`, or its destination, as one that a peer lacks, so that
+/// `weave doctor` can name it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
@@ -331,11 +339,11 @@ extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
         return 0;
     }
 
-    let refusal = Refusal {
+    let refusal = RefusedFrame {
         // SAFETY: plain helper call.
         time_ns: unsafe { bpf_ktime_get_ns() },
         ip,
-        ..Refusal::default()
+        ..RefusedFrame::default()
     };
     UNALLOWED.insert(peer, refusal, 0).is_ok().into()
 }
@@ -344,12 +352,12 @@ extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn allowed_entry(space: u32, high: u64, low: u64) -> u32 {
-    let key = lpm_trie::Key::new(Key::BITS, Key::new(space, [high, low]));
+    let key = lpm_trie::Key::new(AllowedKey::BITS, AllowedKey::new(space, [high, low]));
     ALLOWED.get(&key).map_or(0, |entry| entry.value.into())
 }
 
-/// Returns the cached answer to a question about a frame, or [`UNKNOWN`]. Any other `answer` is stored, unless a map has changed
-/// since the question was first asked.
+/// Returns the cached answer to a question about a frame, or [`UNKNOWN`]. Any other `answer` is
+/// stored, unless a map has changed since the question was first asked.
 ///
 /// # Safety
 /// `skb` is the context of the running program.

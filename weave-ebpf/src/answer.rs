@@ -1,8 +1,9 @@
-//! Answers ARP requests (RFC 826) and IPv6 neighbour solicitations (RFC 4861) of containers on behalf of the owner of
-//! the address, which is on another port or host.
+//! Answers ARP requests (RFC 826) and IPv6 neighbour solicitations (RFC 4861) of containers on
+//! behalf of the owner of the address, which is on another port or host.
 //!
-//! The asking kernel uses the MAC address at once, but verifies it with the owner within seconds: ARP replies are sent
-//! to the broadcast address, and neighbour advertisements lack the flag "solicited".
+//! The asking kernel uses the MAC address at once, but verifies it with the owner within seconds:
+//! ARP replies are sent to the broadcast address, and neighbour advertisements lack the flag
+//! "solicited".
 
 use aya_ebpf::programs::TcContext;
 use network_types::arp::ArpHdr;
@@ -14,8 +15,8 @@ use crate::maps::count;
 use crate::packet::{ETH_LEN, ETH_P_ARP, checksum, checksum_add, pseudo_header, store};
 use crate::spoof_ipv6::NEIGHBOUR_ADVERTISEMENT;
 
-/// Overwrites the request with the owner's answer. The destination in `request` must be the owner's MAC address.
-/// Returns `false`, and leaves the frame unchanged, if that is impossible.
+/// Overwrites the request with the owner's answer. The destination in `request` must be the owner's
+/// MAC address. Returns `false`, and leaves the frame unchanged, if that is impossible.
 #[inline(always)]
 pub fn write(ctx: &TcContext, request: &EthHdr) -> bool {
     if request.ether_type == ETH_P_ARP {
@@ -41,7 +42,8 @@ fn arp(ctx: &TcContext, request: &EthHdr) -> bool {
 
     let reply = ArpReply {
         eth: EthHdr {
-            // Linux soon verifies a broadcast reply with the owner, but would trust a unicast reply for longer.
+            // Linux soon verifies a broadcast reply with the owner, but would trust a unicast reply
+            // for longer.
             dst_addr: [0xff; 6],
             src_addr: mac,
             ether_type: request.ether_type,
@@ -91,7 +93,8 @@ fn advertisement(ctx: &TcContext, request: &EthHdr) -> bool {
         return false;
     };
 
-    // Only requests with exactly one option, the requester's MAC address, are answered: the answer has the same length.
+    // Only requests with exactly one option, the requester's MAC address, are answered: the answer
+    // has the same length.
     if request_header.payload_len != LEN {
         return false;
     }

@@ -46,8 +46,8 @@ pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery
         )
         .is_err()
     {
-        // The kernel cannot change the protocol between IPv4 and IPv6 (before 6.3), or the inner packet is shorter than
-        // its header. The VXLAN device removes the headers instead.
+        // The kernel cannot change the protocol between IPv4 and IPv6 (before 6.3), or the inner
+        // packet is shorter than its header. The VXLAN device removes the headers instead.
         count!(to_stack);
         return NEXT;
     }

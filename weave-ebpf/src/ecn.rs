@@ -1,5 +1,5 @@
-//! Handling of the traffic class of inner packets when they enter and leave the tunnel (RFC 6040). The kernel's VXLAN device
-//! handles the ECN field of its own packets.
+//! Handling of the traffic class of inner packets when they enter and leave the tunnel (RFC 6040).
+//! The kernel's VXLAN device handles the ECN field of its own packets.
 
 use core::mem::offset_of;
 
@@ -29,7 +29,8 @@ pub fn class(ctx: &TcContext) -> u8 {
     }
 }
 
-/// Passes the mark of the removed outer header on to an IP frame. Returns `false` if the frame must be dropped.
+/// Passes the mark of the removed outer header on to an IP frame. Returns `false` if the frame must
+/// be dropped.
 ///
 /// This function is not inlined, as few packets need it.
 #[inline(never)]
@@ -42,7 +43,8 @@ pub fn decapsulate(ctx: &TcContext, outer: u8) -> bool {
         return false;
     };
 
-    // The sum that a network card has computed over the packet must stay right. In IPv4 the two changes cancel out.
+    // The sum that a network card has computed over the packet must stay right. In IPv4 the two
+    // changes cancel out.
     if is_ipv6 {
         return ctx
             .store(ETH_LEN, &new, BPF_F_RECOMPUTE_CSUM.into())

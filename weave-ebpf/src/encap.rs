@@ -1,7 +1,7 @@
 //! Encapsulation: frames to other peers in VXLAN.
 //!
-//! A `Tunnel` holds prepared outer headers, which are written straight around a frame. The other way out is the kernel's VXLAN
-//! device, for which `set_key` attaches a tunnel key to the frame.
+//! A `Tunnel` holds prepared outer headers, which are written straight around a frame. The other
+//! way out is the kernel's VXLAN device, for which `set_key` attaches a tunnel key to the frame.
 
 use core::mem::MaybeUninit;
 
@@ -27,18 +27,21 @@ use crate::maps::{count, count_sent};
 use crate::outer::{Outer, OuterIp, outer_eth};
 use crate::packet::{DROP, NEXT, Size, redirect, set_tc_index, set_word, start_mut, word};
 
-/// `BPF_ADJ_ROOM_ENCAP_L2(14)`: the length of the inner Ethernet header alone. Segmentation (GSO) finds the inner frame
-/// by this length. If it included the VXLAN header, TCP would stall.
+/// `BPF_ADJ_ROOM_ENCAP_L2(14)`: the length of the inner Ethernet header alone. Segmentation (GSO)
+/// finds the inner frame by this length. If it included the VXLAN header, TCP would stall.
 const ENCAP_L2_LEN: u64 = 14 << 56;
-/// Flags of `adjust_room`. Segments keep their size, as the overlay's MTU leaves room for the outer headers.
+/// Flags of `adjust_room`. Segments keep their size, as the overlay's MTU leaves room for the outer
+/// headers.
 const FLAGS: u64 = BPF_F_ADJ_ROOM_FIXED_GSO as u64
     | BPF_F_ADJ_ROOM_ENCAP_L4_UDP as u64
     | BPF_F_ADJ_ROOM_NO_CSUM_RESET as u64
     | ENCAP_L2_LEN;
-/// The same flags, plus `ENCAP_L2_ETH`, by which network cards recognise a tunnel that they can segment.
+/// The same flags, plus `ENCAP_L2_ETH`, by which network cards recognise a tunnel that they can
+/// segment.
 const FLAGS_FOR_OFFLOAD: u64 = FLAGS | BPF_F_ADJ_ROOM_ENCAP_L2_ETH as u64;
 
-/// Length of `bpf_tunnel_key` without the local address, in bytes: every kernel that has the helpers accepts it.
+/// Length of `bpf_tunnel_key` without the local address, in bytes: every kernel that has the
+/// helpers accepts it.
 pub const SHORT_KEY_LEN: u32 = 28;
 
 /// Everything that is needed to send the frames between two MAC addresses in VXLAN.
@@ -63,7 +66,8 @@ pub struct Egress {
 
 /// Sends one IP frame as [`Tunnel::send`] does.
 ///
-/// This function is not inlined, to save stack space: a program and the functions it calls share 512 bytes.
+/// This function is not inlined, to save stack space: a program and the functions it calls share
+/// 512 bytes.
 #[inline(never)]
 pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
     let mut tunnel = Tunnel {
@@ -77,7 +81,8 @@ pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
     tunnel.send(ctx)
 }
 
-/// Fills in `tunnel` for frames with the Ethernet header `inner`. Returning a new value would need stack space.
+/// Fills in `tunnel` for frames with the Ethernet header `inner`. Returning a new value would need
+/// stack space.
 #[inline(always)]
 pub fn prepare(tunnel: &mut Tunnel, inner: &EthHdr, hop: &NextHop, vni: u32) {
     tunnel.mtu = hop.mtu;
@@ -101,7 +106,8 @@ impl Tunnel {
                 src: [0; 2],
                 dst: hop.port.to_be_bytes(),
                 len: [0; 2],
-                // Zero is valid also over IPv6, as the inner packet has its own checksum (RFC 6935).
+                // Zero is valid also over IPv6, as the inner packet has its own checksum (RFC
+                // 6935).
                 check: [0; 2],
             },
             vxlan: VxlanHdr::new(vni),
@@ -112,8 +118,9 @@ impl Tunnel {
         unsafe { self.headers.as_mut_ptr().cast::<Outer<I>>().write(outer) };
     }
 
-    /// Writes the headers around an IP frame and sends it out of the underlay interface. Returns [`NEXT`], with the frame
-    /// unchanged, if the kernel refuses: it does so for frames of a container's own tunnel that still need offloads.
+    /// Writes the headers around an IP frame and sends it out of the underlay interface. Returns
+    /// [`NEXT`], with the frame unchanged, if the kernel refuses: it does so for frames of a
+    /// container's own tunnel that still need offloads.
     #[inline(always)]
     pub fn send(&self, ctx: &TcContext) -> i32 {
         let size = Size::inner(ctx);
@@ -145,8 +152,8 @@ impl Tunnel {
                 flags | I::ENCAP,
             )
         };
-        // Kernels before 5.13 (commit d01b59c9ae94) do not know `ENCAP_L2_ETH`: they refuse and leave the frame as it
-        // is.
+        // Kernels before 5.13 (commit d01b59c9ae94) do not know `ENCAP_L2_ETH`: they refuse and
+        // leave the frame as it is.
         grow(FLAGS_FOR_OFFLOAD)
             .or_else(|_| grow(FLAGS))
             .or(Err(NEXT))?;
@@ -163,13 +170,14 @@ impl Tunnel {
             set_word(outer, len - 4, word::<u32, _>(&self.headers, len - 4));
         }
 
-        // The length of a GSO packet may overflow here: segmentation writes it anew for each segment.
+        // The length of a GSO packet may overflow here: segmentation writes it anew for each
+        // segment.
         let udp_len = (size.bytes + (UdpHdr::LEN + VxlanHdr::LEN) as u32) as u16;
         outer.ip.complete(udp_len, hash, class);
         set_word(&mut outer.udp.len, 0, udp_len.to_be());
 
-        // The source port is a hash of the flow in the ephemeral range, as with the kernel's VXLAN device (RFC 7348
-        // section 5).
+        // The source port is a hash of the flow in the ephemeral range, as with the kernel's VXLAN
+        // device (RFC 7348 section 5).
         set_word(
             &mut outer.udp.src,
             0,
@@ -202,8 +210,8 @@ impl Egress {
         }
     }
 
-    /// Sends a VXLAN packet out of the underlay interface. If the next hop's MAC addresses are unknown, the kernel
-    /// fills in the outer Ethernet header.
+    /// Sends a VXLAN packet out of the underlay interface. If the next hop's MAC addresses are
+    /// unknown, the kernel fills in the outer Ethernet header.
     #[inline(always)]
     pub fn send(&self, size: Size) -> i32 {
         count_sent(self.via, size);
@@ -216,8 +224,9 @@ impl Egress {
     }
 }
 
-/// Attaches the tunnel key with which the VXLAN device of `hop` will send the frame; `false` if the kernel refuses.
-/// `fragment` allows the outer packet to be fragmented, which the kernel does over IPv4 only.
+/// Attaches the tunnel key with which the VXLAN device of `hop` will send the frame; `false` if the
+/// kernel refuses. `fragment` allows the outer packet to be fragmented, which the kernel does over
+/// IPv4 only.
 ///
 /// This function is not inlined, to save stack space, like [`send`].
 #[inline(never)]
@@ -229,7 +238,8 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
     }
 
     let ipv6 = hop.flags & NextHop::IPV6 != 0;
-    // Every field is written, as the verifier would have to follow a call of memset for each hop of a flood.
+    // Every field is written, as the verifier would have to follow a call of memset for each hop of
+    // a flood.
     let mut key = bpf_tunnel_key {
         tunnel_id: vni,
         __bindgen_anon_1: bpf_tunnel_key__bindgen_ty_1 {
@@ -254,8 +264,8 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
     let flags = BPF_F_ZERO_CSUM_TX as u64 | df | family;
     let key = core::ptr::from_mut(&mut key);
 
-    // SAFETY: `key` is valid for both lengths. The first includes the local address. Kernels before 5.19 (commit
-    // 26101f5ab6bd) refuse it, and choose the address by the route.
+    // SAFETY: `key` is valid for both lengths. The first includes the local address. Kernels before
+    // 5.19 (commit 26101f5ab6bd) refuse it, and choose the address by the route.
     unsafe {
         bpf_skb_set_tunnel_key(ctx.skb.skb, key, size_of::<bpf_tunnel_key>() as u32, flags) == 0
             || bpf_skb_set_tunnel_key(ctx.skb.skb, key, SHORT_KEY_LEN, flags) == 0

@@ -1,5 +1,5 @@
-//! ESP tunnels with a slot: the program at the xfrm device, where their decrypted packets arrive, and the frames that
-//! sleeve's threads send into them.
+//! ESP tunnels with a slot: the program at the xfrm device, where their decrypted packets arrive,
+//! and the frames that sleeve's threads send into them.
 
 use aya_ebpf::bindings::{BPF_F_INGRESS, bpf_adj_room_mode, bpf_hdr_start_off};
 use aya_ebpf::helpers::generated::{
@@ -7,7 +7,7 @@ use aya_ebpf::helpers::generated::{
 };
 use aya_ebpf::programs::TcContext;
 use network_types::ip::Ipv4Hdr;
-use weave_common::esp::{Trailer, short_id_of};
+use weave_common::esp::{EspFrameTrailer, short_id_of};
 
 use crate::maps::{config, count};
 use crate::outer::{Outer, OuterIp, TTL};
@@ -41,7 +41,8 @@ pub struct Decrypted {
 impl Decrypted {
     #[inline(always)]
     fn write(self, ctx: &TcContext) {
-        // SAFETY: writes words of the context that tc programs may write, one at a time as the verifier demands.
+        // SAFETY: writes words of the context that tc programs may write, one at a time as the
+        // verifier demands.
         let set = |index: usize, word| unsafe {
             (&raw mut (*ctx.skb.skb).cb[index]).write_volatile(word)
         };
@@ -52,7 +53,8 @@ impl Decrypted {
         set(4, (u32::from(self.class) << 8) | u32::from(self.ttl));
     }
 
-    /// Reads the values of a frame without a tunnel key. Frames from the network have one, so they cannot forge these.
+    /// Reads the values of a frame without a tunnel key. Frames from the network have one, so they
+    /// cannot forge these.
     #[inline(always)]
     pub fn read(ctx: &TcContext) -> Option<Self> {
         // SAFETY: reads words of the context.
@@ -71,10 +73,11 @@ impl Decrypted {
     }
 }
 
-/// Hands the frame in a decrypted packet to the program of the VXLAN device. Nothing enters the host's stack here.
+/// Hands the frame in a decrypted packet to the program of the VXLAN device. Nothing enters the
+/// host's stack here.
 ///
-/// On that detour the kernel reads the frame's protocol, and forgets that it was decrypted: a container would drop it
-/// for lack of an IPsec policy.
+/// On that detour the kernel reads the frame's protocol, and forgets that it was decrypted: a
+/// container would drop it for lack of an IPsec policy.
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
     let Some(config) = config() else {
@@ -90,7 +93,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     unsafe { bpf_redirect(config.vxlan_ifindex, BPF_F_INGRESS as u64) as i32 }
 }
 
-/// Makes the packet begin with [`Headers`] in its linear part, and pads a very short frame as Ethernet would.
+/// Makes the packet begin with [`Headers`] in its linear part, and pads a very short frame as
+/// Ethernet would.
 #[inline(always)]
 fn normalize(ctx: &TcContext) -> Option<()> {
     let skb = ctx.skb.skb;
@@ -121,7 +125,8 @@ fn normalize(ctx: &TcContext) -> Option<()> {
     (ctx.len() >= MIN_LEN || unsafe { bpf_skb_change_tail(skb, MIN_LEN, 0) } == 0).then_some(())
 }
 
-/// Replaces the headers by a [`Decrypted`]. The UDP ports do not matter, as a tunnel carries nothing but VXLAN.
+/// Replaces the headers by a [`Decrypted`]. The UDP ports do not matter, as a tunnel carries
+/// nothing but VXLAN.
 #[inline(always)]
 fn decapsulate(ctx: &TcContext) -> Option<()> {
     let outer = start_mut::<Headers>(ctx)?;
@@ -146,11 +151,11 @@ fn decapsulate(ctx: &TcContext) -> Option<()> {
     Some(())
 }
 
-/// Sends a frame with a [`Trailer`], which the daemon has written to the VXLAN device.
+/// Sends a frame with a [`EspFrameTrailer`], which the daemon has written to the VXLAN device.
 #[inline(never)]
 pub fn send_for_sleeve(ctx: &TcContext) -> i32 {
-    let len = ctx.len().wrapping_sub(size_of::<Trailer>() as u32);
-    if let Ok(trailer) = ctx.load::<Trailer>(len as usize)
+    let len = ctx.len().wrapping_sub(size_of::<EspFrameTrailer>() as u32);
+    if let Ok(trailer) = ctx.load::<EspFrameTrailer>(len as usize)
         // SAFETY: plain helper call.
         && unsafe { bpf_skb_change_tail(ctx.skb.skb, len, 0) } == 0
         && store(ctx, &trailer.macs)

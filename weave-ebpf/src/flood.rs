@@ -1,4 +1,5 @@
-//! Flooding of broadcast frames along the spanning tree of their origin (wire.md 4.4, 6.9): one copy for each next hop.
+//! Flooding of broadcast frames along the spanning tree of their origin (wire.md 4.4, 6.9): one
+//! copy for each next hop.
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
@@ -10,8 +11,8 @@ use crate::outer::TTL;
 use crate::packet::{ETH_LEN, priority, set_priority, set_tc_index, tc_index, vni};
 use crate::{allowed, multicast, sleeve};
 
-/// Value of `from` for a flood that needs no check against the tree: it begins on this host, or userspace has checked
-/// it.
+/// Value of `from` for a flood that needs no check against the tree: it begins on this host, or
+/// userspace has checked it.
 pub const CHECKED: u32 = 0;
 
 /// Sends the copies of a flood that begins on this host. The caller must drop the frame.
@@ -24,7 +25,8 @@ pub fn start(ctx: &TcContext, config: &Config) {
     }
 
     set_tc_index(ctx, ROUTED);
-    // An owner on the fast path is asked even while no daemon runs. Userspace sends all other copies.
+    // An owner on the fast path is asked even while no daemon runs. Userspace sends all other
+    // copies.
     if owner != allowed::NOBODY {
         // SAFETY: a call within BPF, with the context of this program.
         unsafe { flood_copy(ctx.skb.skb, owner, origin, TTL.into()) };
@@ -32,11 +34,13 @@ pub fn start(ctx: &TcContext, config: &Config) {
     copy_to_sleeve(ctx, None, origin);
 }
 
-/// Sends a copy of the frame to each next hop in the tree of `origin`, if `from` is the neighbour that passes floods of
-/// `origin` on to this host. Floods from other neighbours could go round in circles (wire.md 12.13).
+/// Sends a copy of the frame to each next hop in the tree of `origin`, if `from` is the neighbour
+/// that passes floods of `origin` on to this host. Floods from other neighbours could go round in
+/// circles (wire.md 12.13).
 #[inline(always)]
 pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
-    // SAFETY: as in `maps::mac`. If the entry changes meanwhile, a copy may be missing or superfluous.
+    // SAFETY: as in `maps::mac`. If the entry changes meanwhile, a copy may be missing or
+    // superfluous.
     let Some(hops) = (unsafe { FLOODS.get(origin) }) else {
         return;
     };
@@ -66,10 +70,11 @@ pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
     set_priority(ctx, former_priority);
 }
 
-/// Sends one copy to one neighbour, or to sleeve. The outer packet may be fragmented, as there is no single sender who
-/// could be told that it is too long.
+/// Sends one copy to one neighbour, or to sleeve. The outer packet may be fragmented, as there is
+/// no single sender who could be told that it is too long.
 ///
-/// This is a global function, so that the verifier checks it once and not in every iteration of the loop.
+/// This is a global function, so that the verifier checks it once and not in every iteration of the
+/// loop.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -94,7 +99,8 @@ pub unsafe extern "C" fn flood_copy(
         count!(&ctx, drop_no_route);
         return 0;
     };
-    // This neighbour has just changed to sleeve. It gets the one copy that all neighbours on sleeve share.
+    // This neighbour has just changed to sleeve. It gets the one copy that all neighbours on sleeve
+    // share.
     if hop.flags & NextHop::SLEEVE != 0 {
         return 0;
     }

@@ -1,8 +1,9 @@
-//! Flow cache: the results of all look-ups for a pair of containers, so that most frames need no hash map.
+//! Flow cache: the results of all look-ups for a pair of containers, so that most frames need no
+//! hash map.
 //!
-//! Each CPU has its own arrays, in which a hash of the headers selects one slot. A slot is valid only for the current
-//! value of `GENERATION`, which the daemon and `learn.rs` replace after each change of a map. Network policy is never
-//! cached here.
+//! Each CPU has its own arrays, in which a hash of the headers selects one slot. A slot is valid
+//! only for the current value of `GENERATION`, which the daemon and `learn.rs` replace after each
+//! change of a map. Network policy is never cached here.
 
 use core::mem::offset_of;
 
@@ -57,7 +58,8 @@ pub enum Entry<V: 'static> {
     Miss(&'static mut V),
 }
 
-/// Returns the source and destination in the IP header at byte `at`; `None` if the linear part has no such header.
+/// Returns the source and destination in the IP header at byte `at`; `None` if the linear part has
+/// no such header.
 #[inline(always)]
 pub fn addresses(ctx: &TcContext, ether_type: u16, at: usize) -> Option<[u64; 4]> {
     match ether_type {
@@ -74,7 +76,8 @@ pub fn addresses(ctx: &TcContext, ether_type: u16, at: usize) -> Option<[u64; 4]
     }
 }
 
-/// Looks up a key. Must be called before the maps are read, so that a simultaneous change invalidates the result.
+/// Looks up a key. Must be called before the maps are read, so that a simultaneous change
+/// invalidates the result.
 #[inline(always)]
 pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V>> {
     // SAFETY: an aligned integer of the map.
@@ -109,7 +112,8 @@ pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V
 #[inline(always)]
 pub fn invalidate() {
     if let Some(generation) = GENERATION.get_ptr_mut(0) {
-        // SAFETY: an aligned integer of the map. Unlike a counter, the time never makes simultaneous writers store an old value.
+        // SAFETY: an aligned integer of the map. Unlike a counter, the time never makes
+        // simultaneous writers store an old value.
         unsafe { generation.write_volatile(bpf_ktime_get_ns()) };
     }
 }

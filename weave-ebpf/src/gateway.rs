@@ -1,6 +1,8 @@
-//! Gateways of named networks: on each host, Docker's bridge for a network is the way out for that host's containers.
+//! Gateways of named networks: on each host, Docker's bridge for a network is the way out for that
+//! host's containers.
 //!
-//! The containers' ports are on the weave bridge, so these programs carry frames between them and the gateway:
+//! The containers' ports are on the weave bridge, so these programs carry frames between them and
+//! the gateway:
 //!
 //! ```text
 //!            unicast, ARP for the gateway
@@ -9,8 +11,8 @@
 //!   +-->  weave bridge  <-->  link  <---------------+   floods, and frames that wait in a queue
 //! ```
 //!
-//! No frame crosses Docker's bridge itself. An interface that Docker has put there reaches neither the host nor the
-//! network until the daemon has moved it.
+//! No frame crosses Docker's bridge itself. An interface that Docker has put there reaches neither
+//! the host nor the network until the daemon has moved it.
 
 use aya_ebpf::bindings::BPF_F_INGRESS;
 use aya_ebpf::helpers::generated::bpf_redirect;
@@ -29,11 +31,12 @@ use crate::{networks, resolve};
 
 /// Offset of the first byte of the source MAC address.
 const SOURCE: usize = core::mem::offset_of!(EthHdr, src_addr);
-/// Bit of that byte which marks a frame for [`gate`]. No port of a bridge can forge it, because a bridge drops frames whose
-/// source is a group.
+/// Bit of that byte which marks a frame for [`gate`]. No port of a bridge can forge it, because a
+/// bridge drops frames whose source is a group.
 const VOUCHED: u8 = 1;
 
-/// Sends a container's frame straight to its gateway. Returns `None` if the frame is for anybody else.
+/// Sends a container's frame straight to its gateway. Returns `None` if the frame is for anybody
+/// else.
 #[inline(always)]
 pub fn from_port(ctx: &TcContext, eth: &EthHdr) -> Option<i32> {
     let is_for_gateway = if is_group(eth.dst_addr) {
@@ -51,7 +54,8 @@ pub fn from_port(ctx: &TcContext, eth: &EthHdr) -> Option<i32> {
     })
 }
 
-/// Handles a frame that the weave bridge sends to a link. The link is an isolated port, so the frame is from this host.
+/// Handles a frame that the weave bridge sends to a link. The link is an isolated port, so the
+/// frame is from this host.
 #[inline(always)]
 pub fn from_weave_bridge(ctx: &TcContext) -> i32 {
     match (eth(ctx), of_frame(ctx)) {
@@ -79,12 +83,13 @@ pub fn from_host(ctx: &TcContext) -> i32 {
         return refuse();
     }
 
-    // Only this host's own packets still have a socket, because routing detaches it from forwarded ones.
+    // Only this host's own packets still have a socket, because routing detaches it from forwarded
+    // ones.
     if ingress_ifindex(ctx) == 0 && has_socket(ctx) {
         set_priority(ctx, mark::TRUSTED);
     } else if priority(ctx) != mark::ANSWER && networks::is_from_container(ctx) {
-        // Network policy knows containers by their addresses, which nobody outside may borrow. Only the host may give a reply
-        // the address of an imported service.
+        // Network policy knows containers by their addresses, which nobody outside may borrow. Only
+        // the host may give a reply the address of an imported service.
         count!(ctx, drop_spoofed_ip);
         return DROP;
     }
@@ -120,7 +125,8 @@ fn receive_at(ifindex: u32) -> i32 {
     unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) as i32 }
 }
 
-/// Drops a frame without counting that as a fault: each link gets the floods of all networks, and kernels send some by themselves.
+/// Drops a frame without counting that as a fault: each link gets the floods of all networks, and
+/// kernels send some by themselves.
 #[inline(always)]
 fn refuse() -> i32 {
     count!(network_filtered);

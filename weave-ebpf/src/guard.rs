@@ -1,6 +1,6 @@
-//! Egress filter on underlay interfaces that carry ESP: drops unencrypted VXLAN packets to neighbours whose connection
-//! is encrypted. Such packets get this far only if other programs have deleted both the IPsec policies and the firewall
-//! rules.
+//! Egress filter on underlay interfaces that carry ESP: drops unencrypted VXLAN packets to
+//! neighbours whose connection is encrypted. Such packets get this far only if other programs have
+//! deleted both the IPsec policies and the firewall rules.
 
 use core::mem::offset_of;
 

@@ -1,5 +1,6 @@
-//! Heartbeats of connections (wire.md 8.6). They validate a path, so they leave by the code that sends containers' frames,
-//! and count only after they have reached the receiver's VXLAN device, which is the longest path that a frame takes.
+//! Heartbeats of connections (wire.md 8.6). They validate a path, so they leave by the code that
+//! sends containers' frames, and count only after they have reached the receiver's VXLAN device,
+//! which is the longest path that a frame takes.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -13,11 +14,12 @@ use crate::packet::{DROP, ETH_LEN, NEXT, OK, store_at, vni};
 /// Source address that a heartbeat may get on its way to the receiver's VXLAN device.
 pub const SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 0];
 
-/// Sends a heartbeat that the daemon has written to the VXLAN device. No other sender gets there: ports and the bridge
-/// drop frames without a source address.
+/// Sends a heartbeat that the daemon has written to the VXLAN device. No other sender gets there:
+/// ports and the bridge drop frames without a source address.
 ///
-/// The frame contains the next hop to test, because a path must be validated before it is in the map. Once it is in use
-/// ([`NextHop::USABLE`]), the map's entry is tested instead, unless that still has another tunnel.
+/// The frame contains the next hop to test, because a path must be validated before it is in the
+/// map. Once it is in use ([`NextHop::USABLE`]), the map's entry is tested instead, unless that
+/// still has another tunnel.
 #[inline(never)]
 pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     let (Some(config), Ok(mut hop), Ok(kind)) = (
@@ -63,7 +65,8 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     }
 }
 
-/// Passes a heartbeat that the VXLAN device has received on to the daemon. `dst` and `src` are the short IDs of the peers.
+/// Passes a heartbeat that the VXLAN device has received on to the daemon. `dst` and `src` are the
+/// short IDs of the peers.
 #[inline(always)]
 pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, u32)) {
     let frame_len = ctx.len();

@@ -1,10 +1,11 @@
-//! Choice between the bridge and the shortcuts around it, on a host that translates connections between containers, as kube-proxy
-//! does for Services.
+//! Choice between the bridge and the shortcuts around it, on a host that translates connections
+//! between containers, as kube-proxy does for Services.
 //!
-//! Connection tracking must know every flow: it translates replies back, and it gives a flow another source port if a
-//! translated one would look the same. So each flow begins and ends on the bridge. Once the firewall has marked one of
-//! its packets as tracked and untranslated, the flow skips the bridge for a few seconds. The next packet then renews both
-//! the entry of connection tracking and the permission.
+//! Connection tracking must know every flow: it translates replies back, and it gives a flow
+//! another source port if a translated one would look the same. So each flow begins and ends on the
+//! bridge. Once the firewall has marked one of its packets as tracked and untranslated, the flow
+//! skips the bridge for a few seconds. The next packet then renews both the entry of connection
+//! tracking and the permission.
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::__sk_buff;
@@ -22,17 +23,18 @@ const TCP_FLAGS: usize = 13;
 const FIN_SYN_RST: u8 = 0x07;
 /// Bits of the second word of an IPv4 header that mark a fragment: "more fragments" and the offset.
 const FRAGMENT: u32 = 0x3fff;
-/// Life of a permission in ticks of the kernel: 2 to 20 s. Connection tracking keeps a UDP flow for at least 30 s.
+/// Life of a permission in ticks of the kernel: 2 to 20 s. Connection tracking keeps a UDP flow for
+/// at least 30 s.
 const LIFETIME: u32 = 2048;
 const SLOT_BITS: u32 = 16;
 
-/// Zero on a host that does not translate, whose verifier then skips this code. Otherwise the secret of the hash, so that no
-/// container can aim at the slot of another's flow.
+/// Zero on a host that does not translate, whose verifier then skips this code. Otherwise the
+/// secret of the hash, so that no container can aim at the slot of another's flow.
 #[unsafe(no_mangle)]
 static HOST_NAT: Global<u32> = Global::new(0);
 
-/// Flows that may skip the bridge, by their hash. The upper half of a value is more of the hash, the lower half the tick of
-/// the permission. A flow whose slot is taken stays on the bridge.
+/// Flows that may skip the bridge, by their hash. The upper half of a value is more of the hash,
+/// the lower half the tick of the permission. A flow whose slot is taken stays on the bridge.
 #[btf_map]
 pub static BYPASS_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 
@@ -58,8 +60,8 @@ pub fn observe(ctx: &TcContext, priority: u32) {
     }
 }
 
-/// Returns 1 if the frame may skip the bridge. If `permit` is 1, its flow gets that permission. This is a global function,
-/// which the verifier checks once.
+/// Returns 1 if the frame may skip the bridge. If `permit` is 1, its flow gets that permission.
+/// This is a global function, which the verifier checks once.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -99,8 +101,9 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
 
     let ports: u32 = ctx.load(at).ok()?;
     let is_border = match protocol {
-        // Only errors, which may quote a translated packet, need the bridge. The first byte is the type. All of ICMP for
-        // IPv4 takes the bridge, because Weave Net's policies judge it there until weave enforces its own.
+        // Only errors, which may quote a translated packet, need the bridge. The first byte is the
+        // type. All of ICMP for IPv4 takes the bridge, because Weave Net's policies judge it there
+        // until weave enforces its own.
         ICMPV6 => return Some(ports as u8 >= 128),
         TCP => ctx.load::<u8>(at + TCP_FLAGS).ok()? & FIN_SYN_RST != 0,
         UDP => false,
@@ -115,7 +118,8 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     );
     let slot = BYPASS_FLOWS.get_ptr_mut(hash as u32 & ((1 << SLOT_BITS) - 1))?;
 
-    // SAFETY: a plain helper call, and an aligned integer of the map, which all CPUs read and write as a whole.
+    // SAFETY: a plain helper call, and an aligned integer of the map, which all CPUs read and write
+    // as a whole.
     unsafe {
         let now = bpf_jiffies64() as u32;
         let found = slot.read_volatile();

@@ -1,14 +1,16 @@
-//! Learning of MAC addresses (wire.md 6.9): an address that has moved is taken over at once (wire.md 12.8).
+//! Learning of MAC addresses (wire.md 6.9): an address that has moved is taken over at once
+//! (wire.md 12.8).
 
 use aya_ebpf::programs::TcContext;
-use weave_common::allowed::Authority;
+use weave_common::allowed::MacAuthority;
 use weave_common::{Config, MacEntry, MacKey};
 
 use crate::maps::{LIMITED, MACS, count, mac, peer, source};
 use crate::packet::is_group;
 use crate::{flow_cache, networks};
 
-/// Returns whether `address` is a valid source of a frame from a container or a peer. A refusal is counted.
+/// Returns whether `address` is a valid source of a frame from a container or a peer. A refusal is
+/// counted.
 #[inline(always)]
 pub fn is_valid_source(ctx: &TcContext, address: [u8; 6]) -> bool {
     let valid = !is_group(address) && address != [0; 6] && !networks::is_gateway_mac(address);
@@ -18,8 +20,8 @@ pub fn is_valid_source(ctx: &TcContext, address: [u8; 6]) -> bool {
     valid
 }
 
-/// Learns that `address` is behind the local port `ifindex`, or behind the bridge (0). Returns whether the port has a
-/// bandwidth limit.
+/// Learns that `address` is behind the local port `ifindex`, or behind the bridge (0). Returns
+/// whether the port has a bandwidth limit.
 #[inline(always)]
 pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
     let mut port = ifindex;
@@ -49,21 +51,22 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
     is_limited
 }
 
-/// Learns that `address` is at peer `src`. Returns `false` and counts a drop if the address is invalid, if there is no
-/// such peer, or if the address belongs to a container on this host. `authority` decides whether other addresses move.
+/// Learns that `address` is at peer `src`. Returns `false` and counts a drop if the address is
+/// invalid, if there is no such peer, or if the address belongs to a container on this host.
+/// `authority` decides whether other addresses move.
 #[inline(always)]
 pub fn remote(
     ctx: &TcContext,
     config: &Config,
     address: [u8; 6],
     src: u32,
-    authority: Authority,
+    authority: MacAuthority,
 ) -> bool {
     if !is_valid_source(ctx, address) {
         return false;
     }
 
-    let mut flags = if authority == Authority::Granted {
+    let mut flags = if authority == MacAuthority::Granted {
         MacEntry::GRANTED
     } else {
         0
@@ -106,16 +109,16 @@ pub fn remote(
     true
 }
 
-/// Returns whether `address` is on this host, and a peer may not use it. An address is known to belong to the container behind
-/// its port only if the port's source addresses are checked.
+/// Returns whether `address` is on this host, and a peer may not use it. An address is known to
+/// belong to the container behind its port only if the port's source addresses are checked.
 #[inline(always)]
 fn stays_local(
     config: &Config,
     known: Option<&MacEntry>,
     address: [u8; 6],
-    authority: Authority,
+    authority: MacAuthority,
 ) -> bool {
-    if authority != Authority::Unchecked && address == config.bridge_mac {
+    if authority != MacAuthority::Unchecked && address == config.bridge_mac {
         return true;
     }
 

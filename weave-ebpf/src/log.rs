@@ -1,5 +1,5 @@
-//! Log messages about single frames, in the debug build of the programs (feature `log`): which frame was dropped or
-//! relayed, and why.
+//! Log messages about single frames, in the debug build of the programs (feature `log`): which
+//! frame was dropped or relayed, and why.
 
 use aya_ebpf::bindings::{__sk_buff, xdp_md};
 use aya_ebpf::btf_maps::PerCpuArray;
@@ -16,8 +16,8 @@ use crate::outer::{Outer, OuterIp};
 use crate::packet::{self, header_at};
 use crate::relay::is_vxlan_port;
 
-/// Maximum number of messages per second, CPU and reason. Without a limit, a flood of bad packets would slow down the
-/// host and fill its disk.
+/// Maximum number of messages per second, CPU and reason. Without a limit, a flood of bad packets
+/// would slow down the host and fill its disk.
 const MAX_MESSAGES: u32 = 20;
 
 /// Rate limit of one counter: the number of its messages during `second`.
@@ -151,15 +151,16 @@ fn may_log(counter: u32) -> bool {
     }
 }
 
-/// Length of a description, in bytes, including the spaces that pad it. The length is fixed, because the verifier would
-/// otherwise have to follow a loop for each byte.
+/// Length of a description, in bytes, including the spaces that pad it. The length is fixed,
+/// because the verifier would otherwise have to follow a loop for each byte.
 const REASON_LEN: usize = 120;
 
-/// Number of descriptions, with empty ones at the end: a power of two, so that a mask keeps an index within the table.
-/// The verifier does not always recognise a comparison as a bounds check.
+/// Number of descriptions, with empty ones at the end: a power of two, so that a mask keeps an
+/// index within the table. The verifier does not always recognise a comparison as a bounds check.
 const REASONS_LEN: usize = Counters::NAMES.len().next_power_of_two();
 
-/// Descriptions of the counters. Strings would be pointers, which constants of BPF programs cannot contain.
+/// Descriptions of the counters. Strings would be pointers, which constants of BPF programs cannot
+/// contain.
 static REASONS: [[u8; REASON_LEN]; REASONS_LEN] = {
     let mut reasons = [[b' '; REASON_LEN]; REASONS_LEN];
     let mut i = 0;

@@ -1,5 +1,5 @@
-//! BPF programs of the fast path. Each function with `#[classifier]` or `#[xdp]` is attached to one kind of interface;
-//! each other file has one task.
+//! BPF programs of the fast path. Each function with `#[classifier]` or `#[xdp]` is attached to one
+//! kind of interface; each other file has one task.
 //!
 //! ```text
 //! netkit device     --transmit-> weave_netkit      frames of containers to other hosts, before any queue
@@ -81,7 +81,8 @@ pub fn weave_port(ctx: TcContext) -> i32 {
     shortcut::send(&ctx, &mut cleared).unwrap_or_else(|| port::ingress(&ctx, cleared))
 }
 
-/// Transmit path of a container's netkit device. Frames without a shortcut reach [`weave_port`] through a queue.
+/// Transmit path of a container's netkit device. Frames without a shortcut reach [`weave_port`]
+/// through a queue.
 #[classifier]
 pub fn weave_netkit(ctx: TcContext) -> i32 {
     if lease::has_ended(&ctx) {

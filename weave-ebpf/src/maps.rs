@@ -1,14 +1,18 @@
-//! BPF maps, which the daemon fills (the programs learn the entries of `MACS`), and functions that read them.
+//! BPF maps, which the daemon fills (the programs learn the entries of `MACS`), and functions that
+//! read them.
 
 use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf};
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use weave_common::allowed::{self, MAX_PREFIXES};
-use weave_common::multicast::{Listener, MAX_LISTENERS};
-use weave_common::networks::{Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
+use weave_common::multicast::{GroupListenerKey, MAX_LISTENERS};
+use weave_common::networks::{
+    Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, NetworkId, NetworkMemberKey,
+};
 use weave_common::{
-    Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS, MAX_SOURCES,
-    MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
+    AddressOwnerEntry, Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS,
+    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame,
+    VxlanSender,
 };
 
 use crate::packet::Size;
@@ -24,7 +28,8 @@ const SET_BY_LOADER: usize = 1;
 #[btf_map]
 pub static CONFIG: Array<Config, 1> = Array::new();
 
-/// Version of the contents of all maps, by which the flow cache recognises outdated entries. No value is used twice.
+/// Version of the contents of all maps, by which the flow cache recognises outdated entries. No
+/// value is used twice.
 #[btf_map]
 pub static GENERATION: Array<u64, 1> = Array::new();
 
@@ -46,26 +51,30 @@ pub static FLOODS: HashMap<u32, FloodHops, { MAX_PEERS as usize }> = HashMap::ne
 
 /// Multicast groups of ports and neighbours; the values are 1.
 #[btf_map]
-pub static LISTENERS: HashMap<Listener, u32, { MAX_LISTENERS as usize }, ON_DEMAND> =
+pub static LISTENERS: HashMap<GroupListenerKey, u32, { MAX_LISTENERS as usize }, ON_DEMAND> =
     HashMap::new();
 
 /// Neighbours, by the outer source address of their packets.
 #[btf_map]
-pub static SENDERS: HashMap<Ipv6, Sender, { MAX_PEERS as usize }> = HashMap::new();
+pub static SENDERS: HashMap<Ipv6, VxlanSender, { MAX_PEERS as usize }> = HashMap::new();
 
-/// Source addresses allowed at each port, by interface index. Ports without an entry are not checked.
+/// Source addresses allowed at each port, by interface index. Ports without an entry are not
+/// checked.
 #[btf_map]
-pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+pub static SOURCES: HashMap<u32, PortSources, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
 
-/// MAC address that a user has chosen for a container, and its substitute, by the interface index of the port.
+/// MAC address that a user has chosen for a container, and its substitute, by the interface index
+/// of the port.
 #[btf_map]
 pub static SUBSTITUTES: HashMap<u32, Pair, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
 
 /// Latest frame that source validation has dropped at each port, by interface index.
 #[btf_map]
-pub static REFUSED: HashMap<u32, Refusal, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+pub static REFUSED: HashMap<u32, RefusedFrame, { MAX_SOURCES as usize }, ON_DEMAND> =
+    HashMap::new();
 
-/// Interface indices of the ports with a bandwidth limit; the values are 1. Read only when an address is learnt.
+/// Interface indices of the ports with a bandwidth limit; the values are 1. Read only when an
+/// address is learnt.
 #[btf_map]
 pub static LIMITED: HashMap<u32, u32, { MAX_SOURCES as usize }> = HashMap::new();
 
@@ -75,7 +84,8 @@ pub static SUBNETS: LpmTrie<Ipv6, NetworkId, { MAX_SUBNETS as usize }> = LpmTrie
 
 /// Networks of the ports.
 #[btf_map]
-pub static MEMBERS: HashMap<Member, u32, { MAX_MEMBERS as usize }, ON_DEMAND> = HashMap::new();
+pub static MEMBERS: HashMap<NetworkMemberKey, u32, { MAX_MEMBERS as usize }, ON_DEMAND> =
+    HashMap::new();
 
 /// Gateways on this host, by network.
 #[btf_map]
@@ -84,16 +94,18 @@ pub static GATEWAYS: HashMap<NetworkId, Gateway, { MAX_GATEWAYS as usize }, ON_D
 
 /// Addresses that each host may use. Read only with [`Config::CHECKS_ADDRESSES`].
 #[btf_map]
-pub static ALLOWED: LpmTrie<allowed::Key, allowed::Entry, { MAX_PREFIXES as usize }> =
+pub static ALLOWED: LpmTrie<allowed::AllowedKey, allowed::AllowedEntry, { MAX_PREFIXES as usize }> =
     LpmTrie::new();
 
 /// Latest address for which each host has lacked an entry in `ALLOWED`, by short ID.
 #[btf_map]
-pub static UNALLOWED: HashMap<u32, Refusal, { MAX_PEERS as usize }, ON_DEMAND> = HashMap::new();
+pub static UNALLOWED: HashMap<u32, RefusedFrame, { MAX_PEERS as usize }, ON_DEMAND> =
+    HashMap::new();
 
-/// Owner of each IP address of the overlay, as far as it is known. The kernel removes those that were not used for longest.
+/// Owner of each IP address of the overlay, as far as it is known. The kernel removes those that
+/// were not used for longest.
 #[btf_map]
-pub static OWNERS: LruHashMap<Ipv6, Owner, SET_BY_LOADER> = LruHashMap::new();
+pub static OWNERS: LruHashMap<Ipv6, AddressOwnerEntry, SET_BY_LOADER> = LruHashMap::new();
 
 /// Packets by verdict and reason.
 #[btf_map]
@@ -111,19 +123,23 @@ pub static NEIGHBOURS: PerCpuArray<NeighbourTraffic, { MAX_PEERS as usize }> = P
 #[btf_map]
 pub static EVENTS: RingBuf<Heartbeat, { EVENT_RING_SIZE as usize }> = RingBuf::new();
 
-/// Adds one to a counter of this CPU. `count!(ctx, NAME)` also logs the frame and the counter's description, if the
-/// programs are built with the feature `log`.
+/// Adds one to a counter of this CPU. `count!(ctx, NAME)` also logs the frame and the counter's
+/// description, if the programs are built with the feature `log`.
 macro_rules! count {
     ($ctx:expr, $name:ident) => {{
         crate::maps::count!($name);
         #[cfg(feature = "log")]
-        crate::log::Frame::log($ctx, core::mem::offset_of!(weave_common::Counters, $name) / size_of::<u64>());
+        crate::log::Frame::log(
+            $ctx,
+            core::mem::offset_of!(weave_common::Counters, $name) / size_of::<u64>(),
+        );
         #[cfg(not(feature = "log"))]
         let _ = $ctx;
     }};
     ($name:ident) => {
         if let Some(counters) = crate::maps::COUNTERS.get_ptr_mut(0) {
-            // SAFETY: the entry belongs to this CPU, on which programs of these types do not interrupt each other.
+            // SAFETY: the entry belongs to this CPU, on which programs of these types do not
+            // interrupt each other.
             unsafe { (*counters).$name += 1 };
         }
     };
@@ -132,7 +148,7 @@ pub(crate) use count;
 
 /// Returns the source addresses allowed at a port; `None` if the port is not checked.
 #[inline(always)]
-pub fn source(ifindex: u32) -> Option<&'static Source> {
+pub fn source(ifindex: u32) -> Option<&'static PortSources> {
     // SAFETY: as in `mac`.
     unsafe { SOURCES.get(ifindex) }
 }
@@ -156,8 +172,9 @@ pub fn is_enabled(ctx: &TcContext, config: &Config) -> bool {
 /// Returns the location of a MAC address.
 #[inline(always)]
 pub fn mac(address: [u8; 6]) -> Option<&'static MacEntry> {
-    // SAFETY: fields are read one by one. An entry that is replaced meanwhile is outdated, but its memory stays valid:
-    // BPF hash maps free elements only after an RCU grace period, or reuse them in place.
+    // SAFETY: fields are read one by one. An entry that is replaced meanwhile is outdated, but its
+    // memory stays valid: BPF hash maps free elements only after an RCU grace period, or reuse them
+    // in place.
     unsafe { MACS.get(MacKey::new(address)) }
 }
 
@@ -176,7 +193,7 @@ pub fn usable_next_hop(short_id: u32) -> Option<&'static NextHop> {
 
 /// Returns the neighbour with this address.
 #[inline(always)]
-pub fn sender(address: &Ipv6) -> Option<&'static Sender> {
+pub fn sender(address: &Ipv6) -> Option<&'static VxlanSender> {
     // SAFETY: as in `mac`.
     unsafe { SENDERS.get(address) }
 }
@@ -193,8 +210,8 @@ pub fn count_received(from: u32, size: Size) {
     }
 }
 
-/// Counts a frame that is sent to the neighbour `via`. The first one after a pause wakes the daemon, which sends
-/// frequent heartbeats only while there is traffic.
+/// Counts a frame that is sent to the neighbour `via`. The first one after a pause wakes the
+/// daemon, which sends frequent heartbeats only while there is traffic.
 #[inline(always)]
 pub fn count_sent(via: u32, size: Size) {
     if let Some(traffic) = NEIGHBOURS.get_ptr_mut(via) {
@@ -206,7 +223,8 @@ pub fn count_sent(via: u32, size: Size) {
     }
 
     if let Some(flag) = TRAFFIC.get_ptr_mut(via) {
-        // SAFETY: an aligned integer of the map. If two CPUs find it zero, the daemon gets the event twice.
+        // SAFETY: an aligned integer of the map. If two CPUs find it zero, the daemon gets the
+        // event twice.
         unsafe {
             if *flag == 0 && EVENTS.output(Heartbeat::traffic(via), 0).is_ok() {
                 *flag = 1;

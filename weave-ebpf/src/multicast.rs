@@ -5,7 +5,7 @@ use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
-use weave_common::multicast::{Listener, group};
+use weave_common::multicast::{GroupListenerKey, group};
 use weave_common::policy::ICMPV6;
 
 use crate::maps::{LISTENERS, config, count};
@@ -19,11 +19,14 @@ pub fn egress(ctx: &TcContext) -> i32 {
         return NEXT;
     }
 
-    let group = Listener::COMPLETE;
-    let behind = Listener::PORT | u64::from(ifindex(ctx));
+    let group = GroupListenerKey::COMPLETE;
+    let behind = GroupListenerKey::PORT | u64::from(ifindex(ctx));
     // Only a multicast router needs an old-style report, and a router's port has no list of groups.
     let suppresses = || {
-        is_old_report(ctx) == Some(true) && LISTENERS.get_ptr(Listener { group, behind }).is_some()
+        is_old_report(ctx) == Some(true)
+            && LISTENERS
+                .get_ptr(GroupListenerKey { group, behind })
+                .is_some()
     };
     if is_unwanted(ctx, behind) || suppresses() {
         return DROP;
@@ -32,8 +35,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
     NEXT
 }
 
-/// Returns whether the frame is a report of IGMP 1 or 2 or of MLD 1. A new listener that hears one sends none itself (RFC 2236
-/// section 3), so the daemon would not notice it.
+/// Returns whether the frame is a report of IGMP 1 or 2 or of MLD 1. A new listener that hears one
+/// sends none itself (RFC 2236 section 3), so the daemon would not notice it.
 #[inline(always)]
 fn is_old_report(ctx: &TcContext) -> Option<bool> {
     let byte = |at: usize| ctx.load::<u8>(ETH_LEN + at).ok();
@@ -46,8 +49,8 @@ fn is_old_report(ctx: &TcContext) -> Option<bool> {
     })
 }
 
-/// Returns whether the frame is for a group to which certainly nobody listens `behind` a port or neighbour, and counts
-/// that.
+/// Returns whether the frame is for a group to which certainly nobody listens `behind` a port or
+/// neighbour, and counts that.
 ///
 /// This function is not inlined, to save stack space.
 #[inline(never)]
@@ -65,10 +68,14 @@ pub fn is_unwanted(ctx: &TcContext, behind: u64) -> bool {
         return false;
     };
 
-    let is_listed = |group| LISTENERS.get_ptr(Listener { group, behind }).is_some();
+    let is_listed = |group| {
+        LISTENERS
+            .get_ptr(GroupListenerKey { group, behind })
+            .is_some()
+    };
     // SAFETY: plain helper call.
     let is_current = unsafe { bpf_ktime_get_ns() } < config.listeners_until_ns;
-    let is_unwanted = is_current && is_listed(Listener::COMPLETE) && !is_listed(group);
+    let is_unwanted = is_current && is_listed(GroupListenerKey::COMPLETE) && !is_listed(group);
     if is_unwanted {
         count!(multicast_spared);
     }

@@ -1,6 +1,8 @@
-//! Isolation of named networks: each frame belongs to one network, and only that network's ports send or receive it.
+//! Isolation of named networks: each frame belongs to one network, and only that network's ports
+//! send or receive it.
 //!
-//! The network follows from the frame's IP addresses alone, so all hosts agree on it, whatever path the frame takes:
+//! The network follows from the frame's IP addresses alone, so all hosts agree on it, whatever path
+//! the frame takes:
 //!
 //! | source and destination | network |
 //! |---|---|
@@ -9,8 +11,8 @@
 //! | one in a network, one outside the allocation range | that network; nobody's if it is internal, unless the other address is confined to the link |
 //! | both outside the range, or none | the default network |
 //!
-//! A frame that claims the address of a gateway is nobody's too, unless it has the gateway's MAC address. No container and no
-//! peer can send from that (`learn.rs`).
+//! A frame that claims the address of a gateway is nobody's too, unless it has the gateway's MAC
+//! address. No container and no peer can send from that (`learn.rs`).
 
 use core::mem::offset_of;
 
@@ -23,7 +25,8 @@ use network_types::eth::EthHdr;
 use network_types::icmp::Icmpv6Hdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::networks::{
-    DEFAULT, GATEWAY, GATEWAY_MAC_PREFIX, INTERNAL, Member, NOBODY, NetworkId, gateway_mac,
+    DEFAULT, GATEWAY, GATEWAY_MAC_PREFIX, INTERNAL, NOBODY, NetworkId, NetworkMemberKey,
+    gateway_mac,
 };
 use weave_common::policy::{ICMPV6, mac_word};
 use weave_common::{Config, Ipv6, ipv4_mapped};
@@ -35,7 +38,8 @@ use crate::spoof_ipv6::{HOP_BY_HOP, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITAT
 
 /// Stands for the network of an address that is outside the allocation range.
 const OUTSIDE: NetworkId = NOBODY - 1;
-/// As [`OUTSIDE`], for an address that leads no further than the link: multicast, broadcast, link-local or unspecified.
+/// As [`OUTSIDE`], for an address that leads no further than the link: multicast, broadcast,
+/// link-local or unspecified.
 const ON_LINK: NetworkId = NOBODY - 2;
 
 /// Offset of the next header's type in an untagged IPv6 frame, in bytes.
@@ -62,7 +66,8 @@ pub fn is_to_gateway(ctx: &TcContext) -> bool {
     is_gateway(unsafe { end_network(ctx.skb.skb, 1) })
 }
 
-/// Returns whether the frame's source is an address of the allocation range or of a named network, and no gateway.
+/// Returns whether the frame's source is an address of the allocation range or of a named network,
+/// and no gateway.
 #[inline(always)]
 pub fn is_from_container(ctx: &TcContext) -> bool {
     // SAFETY: a call within BPF, with the context of this program.
@@ -103,8 +108,8 @@ pub fn admits(ctx: &TcContext, start: u32, port: u32) -> bool {
     unsafe { has_member(frame_network(ctx.skb.skb, start), port) != 0 }
 }
 
-/// Returns whether the container behind `port` may get the frame. A refusal is counted, but not as a drop: every flood
-/// causes some.
+/// Returns whether the container behind `port` may get the frame. A refusal is counted, but not as
+/// a drop: every flood causes some.
 #[inline(always)]
 pub fn may_receive(ctx: &TcContext, port: u32) -> bool {
     let is_admitted = admits(ctx, 0, port);
@@ -131,8 +136,8 @@ pub fn refuse(ctx: &TcContext, config: &Config, eth: &EthHdr) -> i32 {
     // Kernels send such frames by themselves: router solicitations, for example.
     count!(network_filtered);
 
-    // MLD has no address of the network, but the daemon's socket at the bridge must see it. Without a destination, the frame
-    // gets no further than that socket.
+    // MLD has no address of the network, but the daemon's socket at the bridge must see it. Without
+    // a destination, the frame gets no further than that socket.
     let is_report = eth.ether_type == ETH_P_IPV6 && ctx.load(IPV6_NEXT) == Ok(HOP_BY_HOP);
     if is_report && store(ctx, &[0u8; 6]) {
         // SAFETY: plain helper call.
@@ -142,13 +147,16 @@ pub fn refuse(ctx: &TcContext, config: &Config, eth: &EthHdr) -> i32 {
     DROP
 }
 
-// The functions without mangled names are global, so that the verifier checks them once and not at each call.
+// The functions without mangled names are global, so that the verifier checks them once and not at
+// each call.
 
 /// Returns 1 if the port is on the network.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn has_member(network: NetworkId, port: u32) -> u32 {
-    let is_listed = MEMBERS.get_ptr(Member { port, network }).is_some();
+    let is_listed = MEMBERS
+        .get_ptr(NetworkMemberKey { port, network })
+        .is_some();
     u32::from(is_listed != (network == DEFAULT))
 }
 
@@ -210,7 +218,8 @@ fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
     let [source, destination] = match protocol {
         ETH_P_IP => [offset_of!(Ipv4Hdr, src_addr), offset_of!(Ipv4Hdr, dst_addr)],
         ETH_P_ARP => [offset_of!(ArpHdr, spa), offset_of!(ArpHdr, tpa)],
-        // The target takes the place of the group, as the host solicits from its link-local address.
+        // The target takes the place of the group, as the host solicits from its link-local
+        // address.
         ETH_P_IPV6 if at == ETH_LEN && is_group_solicitation(ctx) => {
             [offset_of!(Ipv6Hdr, src_addr), Ipv6Hdr::LEN + Icmpv6Hdr::LEN]
         }
@@ -230,7 +239,8 @@ fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
     })
 }
 
-/// Returns whether the IPv6 packet at byte `at` is a neighbour advertisement for the address of a gateway.
+/// Returns whether the IPv6 packet at byte `at` is a neighbour advertisement for the address of a
+/// gateway.
 #[inline(always)]
 fn advertises_gateway(ctx: &TcContext, at: usize) -> bool {
     ctx.load(at + offset_of!(Ipv6Hdr, next_hdr)) == Ok(ICMPV6)
@@ -257,8 +267,8 @@ fn network_at(ctx: &TcContext, protocol: u16, at: usize) -> Option<NetworkId> {
     Some(address_network(ip[0], ip[1]))
 }
 
-/// Returns the network of the address with these two halves, or [`OUTSIDE`] or [`ON_LINK`]. A gateway has the flag
-/// [`GATEWAY`].
+/// Returns the network of the address with these two halves, or [`OUTSIDE`] or [`ON_LINK`]. A
+/// gateway has the flag [`GATEWAY`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn address_network(high: u64, low: u64) -> NetworkId {

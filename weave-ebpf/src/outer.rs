@@ -1,5 +1,5 @@
-//! Outer headers of VXLAN packets between hosts, which have IPv4 or IPv6. Each function that handles them is compiled
-//! for both, so that the IP version is tested only once for each packet.
+//! Outer headers of VXLAN packets between hosts, which have IPv4 or IPv6. Each function that
+//! handles them is compiled for both, so that the IP version is tested only once for each packet.
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_DECAP_L3_IPV4, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
@@ -19,7 +19,8 @@ use crate::packet::{
 /// TTL or hop limit of the outer packets that this host originates.
 pub const TTL: u8 = 64;
 
-/// Headers of a VXLAN packet, up to the payload of the inner Ethernet frame. `I` is the outer IP header.
+/// Headers of a VXLAN packet, up to the payload of the inner Ethernet frame. `I` is the outer IP
+/// header.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Outer<I> {
@@ -47,10 +48,11 @@ pub trait OuterIp: Copy + 'static {
     /// Flag of `adjust_room` that removes this header from a packet of the other family.
     const DECAP_OTHER: u64;
 
-    /// Returns the header of new packets to a next hop, which [`OuterIp::complete`] adapts to each packet.
+    /// Returns the header of new packets to a next hop, which [`OuterIp::complete`] adapts to each
+    /// packet.
     fn new(hop: &NextHop) -> Self;
-    /// Adapts a new header in the packet. `udp_len` is the length behind the header; `hash` is that of the inner flow;
-    /// `class` is the traffic class.
+    /// Adapts a new header in the packet. `udp_len` is the length behind the header; `hash` is that
+    /// of the inner flow; `class` is the traffic class.
     fn complete(&mut self, udp_len: u16, hash: u32, class: u8);
     /// Returns the header with which a relay passes the packet on.
     fn relayed(&self, hop: &NextHop) -> Self;
@@ -152,7 +154,8 @@ impl OuterIp for Ipv6Hdr {
 
     #[inline(always)]
     fn complete(&mut self, udp_len: u16, hash: u32, class: u8) {
-        // The version, the class, and the flow label, by which routers may choose among several paths (RFC 6438).
+        // The version, the class, and the flow label, by which routers may choose among several
+        // paths (RFC 6438).
         set_word(
             &mut self.vcf,
             0,
@@ -197,7 +200,8 @@ impl OuterIp for Ipv6Hdr {
     }
 }
 
-/// Returns whether a packet with this outer header may go directly to the next hop, past the host's stack and IPsec.
+/// Returns whether a packet with this outer header may go directly to the next hop, past the host's
+/// stack and IPsec.
 #[inline(always)]
 pub fn can_relay_directly<I: OuterIp>(hop: &NextHop) -> bool {
     let family = if I::ETHER_TYPE == ETH_P_IPV6 {

@@ -1,7 +1,7 @@
 //! Packet headers, fields of the packet's context, and verdicts.
 //!
-//! The programs share these helpers to read and write headers in ways that the verifier accepts, to compute checksums, and to
-//! redirect frames.
+//! The programs share these helpers to read and write headers in ways that the verifier accepts, to
+//! compute checksums, and to redirect frames.
 
 use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::{
@@ -91,8 +91,8 @@ pub fn checksum_add<T>(sum: u32, value: &mut T) -> u32 {
     }
 }
 
-/// Returns the sum over the pseudo-header of an ICMPv6 message (RFC 8200 section 8.1): both addresses, the length, and the
-/// next header.
+/// Returns the sum over the pseudo-header of an ICMPv6 message (RFC 8200 section 8.1): both
+/// addresses, the length, and the next header.
 #[inline(always)]
 pub fn pseudo_header(ip: &mut Ipv6Hdr) -> u32 {
     let [high, low] = ip.payload_len;
@@ -129,13 +129,15 @@ pub fn header_at<T>(data: usize, data_end: usize, offset: usize) -> Option<&'sta
         return None;
     }
 
-    // SAFETY: the bounds were checked, as the verifier demands. All header types consist of integers, and headers
-    // begin at even addresses. No reference is held across helpers that move packet data.
+    // SAFETY: the bounds were checked, as the verifier demands. All header types consist of
+    // integers, and headers begin at even addresses. No reference is held across helpers that move
+    // packet data.
     Some(unsafe { &*(start as *const T) })
 }
 
-/// Returns the start of the packet for writing, if it is within the linear part. This saves the calls of [`store`], but
-/// the kernel then makes every shared packet writable before it runs the program.
+/// Returns the start of the packet for writing, if it is within the linear part. This saves the
+/// calls of [`store`], but the kernel then makes every shared packet writable before it runs the
+/// program.
 #[inline(always)]
 pub fn start_mut<T>(ctx: &TcContext) -> Option<&'static mut T> {
     let data = ctx.data();
@@ -158,12 +160,13 @@ pub fn eth(ctx: &TcContext) -> Option<EthHdr> {
     read(ctx, 0)
 }
 
-/// Reads an integer at any `offset` of headers in the packet with one instruction. `read_unaligned` needs three
-/// instructions for each byte.
+/// Reads an integer at any `offset` of headers in the packet with one instruction. `read_unaligned`
+/// needs three instructions for each byte.
 #[inline(always)]
 pub fn word<W: Pod, H>(headers: &H, offset: usize) -> W {
-    // SAFETY: the verifier refuses the program if the access is out of bounds, or misaligned on a processor that needs
-    // alignment, which amd64 and arm64 do not. The compiler neither splits nor merges volatile accesses.
+    // SAFETY: the verifier refuses the program if the access is out of bounds, or misaligned on a
+    // processor that needs alignment, which amd64 and arm64 do not. The compiler neither splits nor
+    // merges volatile accesses.
     unsafe {
         core::ptr::from_ref(headers)
             .byte_add(offset)
@@ -214,14 +217,16 @@ pub fn ifindex(ctx: &TcContext) -> u32 {
     unsafe { (*ctx.skb.skb).ifindex }
 }
 
-/// Returns the index of the interface at which the packet has arrived; 0 if this host has made or reassembled it.
+/// Returns the index of the interface at which the packet has arrived; 0 if this host has made or
+/// reassembled it.
 #[inline(always)]
 pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
     // SAFETY: reads a field of the context.
     unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() }
 }
 
-/// Returns whether a socket owns the packet. Forwarded packets have none, because routing detaches it.
+/// Returns whether a socket owns the packet. Forwarded packets have none, because routing detaches
+/// it.
 #[inline(always)]
 pub fn has_socket(ctx: &TcContext) -> bool {
     // SAFETY: reads a field of the context, and only compares it with null.
@@ -232,7 +237,8 @@ pub fn has_socket(ctx: &TcContext) -> bool {
     }
 }
 
-/// Returns whether the frame has a VLAN tag that the kernel keeps in the context, not in the packet.
+/// Returns whether the frame has a VLAN tag that the kernel keeps in the context, not in the
+/// packet.
 #[inline(always)]
 pub fn has_vlan_tag(ctx: &TcContext) -> bool {
     // SAFETY: reads a field of the context.
@@ -245,8 +251,8 @@ pub fn tc_index(ctx: &TcContext) -> u32 {
     unsafe { (*ctx.skb.skb).tc_index }
 }
 
-/// Sets `skb->tc_index`, by which the egress programs recognise frames that need no further treatment. Copies of the
-/// frame inherit it.
+/// Sets `skb->tc_index`, by which the egress programs recognise frames that need no further
+/// treatment. Copies of the frame inherit it.
 #[inline(always)]
 pub fn set_tc_index(ctx: &TcContext, mark: u16) {
     // SAFETY: writes a field of the context that tc programs may write.
@@ -282,8 +288,8 @@ pub struct Size {
 }
 
 impl Size {
-    /// Returns the size of a frame without outer headers. Call it before the headers are added, as the kernel then
-    /// forgets the number of segments.
+    /// Returns the size of a frame without outer headers. Call it before the headers are added, as
+    /// the kernel then forgets the number of segments.
     #[inline(always)]
     pub fn inner(ctx: &TcContext) -> Self {
         // SAFETY: reads a field of the context.
@@ -326,16 +332,16 @@ pub fn store_at<T>(ctx: &TcContext, offset: usize, value: &T) -> bool {
     }
 }
 
-/// Sends the frame into the container behind the port `ifindex`, without the host's network stack. This skips the
-/// port's filters, so network policy is applied here.
+/// Sends the frame into the container behind the port `ifindex`, without the host's network stack.
+/// This skips the port's filters, so network policy is applied here.
 #[inline(always)]
 pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
     if !policy::allows(ctx, ifindex, Direction::Ingress) {
         return DROP;
     }
 
-    // SAFETY: plain helper calls. The container's stack would drop a frame for a MAC address other than that of the
-    // veth, unless its type is PACKET_HOST (0).
+    // SAFETY: plain helper calls. The container's stack would drop a frame for a MAC address other
+    // than that of the veth, unless its type is PACKET_HOST (0).
     unsafe {
         if (*ctx.skb.skb).pkt_type != 0 {
             bpf_skb_change_type(ctx.skb.skb, 0);

@@ -37,8 +37,8 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
         return networks::refuse(ctx, config, &eth);
     }
 
-    // Without a VXLAN device, the bridge forwards the frame, to Open vSwitch or sleeve. The filters of network policy and
-    // of bandwidth limits come next.
+    // Without a VXLAN device, the bridge forwards the frame, to Open vSwitch or sleeve. The filters
+    // of network policy and of bandwidth limits come next.
     if config.vxlan_ifindex == 0 {
         return NEXT;
     }

@@ -2,7 +2,7 @@
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
-use weave_common::{Config, Ipv6, MacEntry, Sender};
+use weave_common::{Config, Ipv6, MacEntry, VxlanSender};
 
 use crate::maps::{self, count, is_enabled, mac};
 use crate::outer::TTL;
@@ -23,9 +23,15 @@ pub fn accepts(ctx: &TcContext, config: &Config, src: u32) -> bool {
     true
 }
 
-/// Returns the neighbour at `ip`, if it may send frames of peer `src` to this host by VXLAN. A refusal is counted.
+/// Returns the neighbour at `ip`, if it may send frames of peer `src` to this host by VXLAN. A
+/// refusal is counted.
 #[inline(always)]
-pub fn sender(ctx: &TcContext, config: &Config, ip: &Ipv6, src: u32) -> Option<&'static Sender> {
+pub fn sender(
+    ctx: &TcContext,
+    config: &Config,
+    ip: &Ipv6,
+    src: u32,
+) -> Option<&'static VxlanSender> {
     if !accepts(ctx, config, src) {
         return None;
     }
@@ -37,9 +43,10 @@ pub fn sender(ctx: &TcContext, config: &Config, ip: &Ipv6, src: u32) -> Option<&
     is_protected(ctx, sender).then_some(sender)
 }
 
-/// Returns whether IPsec has decrypted the packet, if its connection demands that. A refusal is counted.
+/// Returns whether IPsec has decrypted the packet, if its connection demands that. A refusal is
+/// counted.
 #[inline(always)]
-pub fn is_protected(ctx: &TcContext, sender: &Sender) -> bool {
+pub fn is_protected(ctx: &TcContext, sender: &VxlanSender) -> bool {
     let protected = sender.mark & !mark(ctx) == 0;
     if !protected {
         count!(ctx, drop_unencrypted);
@@ -56,8 +63,9 @@ pub enum Transport {
     Sleeve { leaf: bool },
 }
 
-/// Delivers a frame of peer `src` that has no outer headers: to its container if that is known, else to the bridge.
-/// A flood also goes on along the spanning tree of `src`. `is_relayed` is set if another peer has relayed the frame.
+/// Delivers a frame of peer `src` that has no outer headers: to its container if that is known,
+/// else to the bridge. A flood also goes on along the spanning tree of `src`. `is_relayed` is set
+/// if another peer has relayed the frame.
 #[inline(always)]
 pub fn deliver(
     ctx: &TcContext,

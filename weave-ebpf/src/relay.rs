@@ -1,4 +1,5 @@
-//! Relaying VXLAN packets for other peers: the outer addresses change, the VNI stays (wire.md 8.11).
+//! Relaying VXLAN packets for other peers: the outer addresses change, the VNI stays (wire.md
+//! 8.11).
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -8,8 +9,9 @@ use weave_common::{Config, Ipv6, NextHop};
 use crate::maps::{count, usable_next_hop};
 use crate::outer::{Outer, OuterIp, outer_eth};
 
-/// Returns the next hop towards peer `dst`. Returns `None` and counts a drop if the packet cannot be relayed. `from`
-/// is the short ID of the neighbour at `ip` that sent the packet with this `ttl`.
+/// Returns the next hop towards peer `dst`. Returns `None` and counts a drop if the packet cannot
+/// be relayed. `from` is the short ID of the neighbour at `ip` that sent the packet with this
+/// `ttl`.
 #[inline(always)]
 pub fn next_hop(
     ctx: &TcContext,
@@ -54,7 +56,8 @@ pub struct Headers<I> {
     udp: UdpHdr,
 }
 
-/// Returns the outer headers for the next hop. The TTL decreases, so that a loop ends (wire.md 12.13).
+/// Returns the outer headers for the next hop. The TTL decreases, so that a loop ends (wire.md
+/// 12.13).
 #[inline(always)]
 pub fn rewrite<I: OuterIp>(outer: &Outer<I>, hop: &NextHop) -> Headers<I> {
     Headers {
@@ -83,7 +86,8 @@ pub fn is_vxlan_port(config: &Config, port: u16) -> bool {
     port != 0 && config.ports.contains(&port)
 }
 
-/// Compares two addresses, the second half first: the first one is equal for all IPv4 and many IPv6 addresses.
+/// Compares two addresses, the second half first: the first one is equal for all IPv4 and many IPv6
+/// addresses.
 #[inline(always)]
 pub fn is_same_ip(a: &Ipv6, b: &Ipv6) -> bool {
     a[1] == b[1] && a[0] == b[0]

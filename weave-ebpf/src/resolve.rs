@@ -1,12 +1,15 @@
-//! Suppression of flooding for ARP (RFC 826) and IPv6 neighbour discovery (RFC 4861): learns which MAC address owns
-//! each IP address, and decides whether a request is answered on this host, sent to the owner alone, or flooded.
+//! Suppression of flooding for ARP (RFC 826) and IPv6 neighbour discovery (RFC 4861): learns which
+//! MAC address owns each IP address, and decides whether a request is answered on this host, sent
+//! to the owner alone, or flooded.
 //!
-//! A request for the owner of an address would be flooded to all hosts. If the owner is known, this host answers
-//! (`answer.rs`). The asking kernel does not trust the answer for long: while it sends packets to the owner, it soon asks
-//! the owner itself. If the address has moved, and this host has missed that, the next request goes to the owner alone;
-//! nobody answers it, and the one after it, a second later, is flooded.
+//! A request for the owner of an address would be flooded to all hosts. If the owner is known, this
+//! host answers (`answer.rs`). The asking kernel does not trust the answer for long: while it sends
+//! packets to the owner, it soon asks the owner itself. If the address has moved, and this host has
+//! missed that, the next request goes to the owner alone; nobody answers it, and the one after it,
+//! a second later, is flooded.
 //!
-//! Probes for duplicate address detection (RFC 5227, RFC 4862) and announcements are always flooded.
+//! Probes for duplicate address detection (RFC 5227, RFC 4862) and announcements are always
+//! flooded.
 
 use core::mem::offset_of;
 
@@ -16,7 +19,7 @@ use network_types::arp::ArpHdr;
 use network_types::eth::EthHdr;
 use network_types::icmp::Icmpv6Hdr;
 use network_types::ip::{IpProto, Ipv6Hdr};
-use weave_common::{Ipv6, MacEntry, Owner, ipv4_mapped};
+use weave_common::{AddressOwnerEntry, Ipv6, MacEntry, ipv4_mapped};
 
 use crate::maps::{OWNERS, count, mac, usable_next_hop};
 use crate::networks;
@@ -26,7 +29,8 @@ use crate::spoof_ipv6::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 /// No address.
 const NONE: Ipv6 = [0; 2];
 
-/// Returns whether the frame is ARP or neighbour discovery. `outer` is the length of the headers around the frame.
+/// Returns whether the frame is ARP or neighbour discovery. `outer` is the length of the headers
+/// around the frame.
 #[inline(always)]
 pub fn is_message(ctx: &TcContext, eth: &EthHdr, outer: usize) -> bool {
     /// Next header and hop limit. Packets that a router has forwarded have a lower limit.
@@ -67,7 +71,8 @@ impl Message {
     fn arp(ctx: &TcContext) -> Option<Self> {
         const REQUEST: [u8; 2] = [0, 1];
         let arp: ArpHdr = ctx.load(ETH_LEN).ok()?;
-        // A sender without an address asks whether the address is in use; one that asks for its own announces it.
+        // A sender without an address asks whether the address is in use; one that asks for its own
+        // announces it.
         let is_request = arp.oper == REQUEST && arp.spa != [0; 4] && arp.spa != arp.tpa;
 
         Some(Self {
@@ -103,8 +108,8 @@ impl Message {
         }
     }
 
-    /// Learns that the sender's address belongs to the interface `mac`, which need not be asked again. A message
-    /// cannot speak for an address of another network.
+    /// Learns that the sender's address belongs to the interface `mac`, which need not be asked
+    /// again. A message cannot speak for an address of another network.
     #[inline(always)]
     fn learn(&self, ctx: &TcContext, mac: [u8; 6]) {
         if self.sender == NONE || !networks::includes(ctx, self.sender) {
@@ -112,8 +117,8 @@ impl Message {
         }
 
         if let Some(owner) = OWNERS.get_ptr_mut(self.sender) {
-            // SAFETY: an element of a hash map stays valid while the program runs. If two CPUs write at once, one of two
-            // true messages counts.
+            // SAFETY: an element of a hash map stays valid while the program runs. If two CPUs
+            // write at once, one of two true messages counts.
             unsafe {
                 if (*owner).mac == mac {
                     (*owner).asked_ns = 0;
@@ -123,7 +128,7 @@ impl Message {
             }
         }
 
-        let owner = Owner {
+        let owner = AddressOwnerEntry {
             asked_ns: 0,
             mac,
             is_used: 0,
@@ -141,10 +146,10 @@ pub fn learn_owner(ctx: &TcContext, eth: &EthHdr) {
     }
 }
 
-/// Learns the owner of an address from a message that begins on this host. If it asks for an address whose owner is
-/// known, the owner's MAC address becomes the destination, in the frame and in `eth`. Returns true if this host should
-/// answer for the owner. That requires `may_answer`, and happens only once after each message from the owner; the next
-/// request goes to the owner itself.
+/// Learns the owner of an address from a message that begins on this host. If it asks for an
+/// address whose owner is known, the owner's MAC address becomes the destination, in the frame and
+/// in `eth`. Returns true if this host should answer for the owner. That requires `may_answer`, and
+/// happens only once after each message from the owner; the next request goes to the owner itself.
 #[inline(never)]
 pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
     let Some(message) = Message::read(ctx, eth) else {
@@ -161,14 +166,14 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
     };
 
     // SAFETY: as in `Message::learn`.
-    let Owner {
+    let AddressOwnerEntry {
         asked_ns,
         mac,
         is_used,
     } = unsafe { *owner };
     // SAFETY: plain helper call.
     let now = unsafe { bpf_ktime_get_ns() };
-    let is_silent = asked_ns != 0 && now - asked_ns < Owner::RETRY_WINDOW_NS;
+    let is_silent = asked_ns != 0 && now - asked_ns < AddressOwnerEntry::RETRY_WINDOW_NS;
     if is_silent || mac == eth.src_addr || !is_reachable(mac) || !store(ctx, &mac) {
         return false;
     }

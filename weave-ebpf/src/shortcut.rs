@@ -1,4 +1,5 @@
-//! Shortcut for the most common frames of containers: IP packets to a known container on another host, in plain VXLAN.
+//! Shortcut for the most common frames of containers: IP packets to a known container on another
+//! host, in plain VXLAN.
 //!
 //! The shortcut has the same result as `port.rs`, to which it leaves all other frames unchanged.
 
@@ -50,8 +51,8 @@ pub struct Shortcut {
     cleared: Cleared,
 }
 
-/// Sends a frame to another host, and returns the verdict; `None` if there is no shortcut for the frame. `cleared`
-/// may then spare the caller some look-ups.
+/// Sends a frame to another host, and returns the verdict; `None` if there is no shortcut for the
+/// frame. `cleared` may then spare the caller some look-ups.
 #[inline(always)]
 pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     const TCP: u8 = IpProto::Tcp as u8;
@@ -63,7 +64,8 @@ pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     if ether_type != protocol(ctx) || has_vlan_tag(ctx) {
         return None;
     }
-    // Only TCP and UDP are cached: for other IPv6 packets, source validation also depends on the payload.
+    // Only TCP and UDP are cached: for other IPv6 packets, source validation also depends on the
+    // payload.
     if ether_type == ETH_P_IPV6 && !matches!(start[IPV6_NEXT], TCP | UDP) {
         return None;
     }
@@ -118,7 +120,8 @@ fn check_networks(ctx: &TcContext, cleared: &mut Cleared) {
     cleared.receiver = checked(to.map_or(0, |to| to.ifindex));
 }
 
-/// Sets `tunnel` to that of the frame; `None` if frames with this [`Key`] need more than encapsulation.
+/// Sets `tunnel` to that of the frame; `None` if frames with this [`Key`] need more than
+/// encapsulation.
 #[inline(never)]
 fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     let start = header_at::<Start>(ctx.data(), ctx.data_end(), 0)?;
@@ -132,7 +135,8 @@ fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     let config = config().filter(|config| config.vxlan_ifindex != 0)?;
     let port = ifindex(ctx);
 
-    // The source address must have been learnt at this port recently, and the port must have no bandwidth limit.
+    // The source address must have been learnt at this port recently, and the port must have no
+    // bandwidth limit.
     mac(eth.src_addr).filter(|from| {
         from.flags == MacEntry::LOCAL && from.ifindex == port && !learn::is_stale(config, from)
     })?;

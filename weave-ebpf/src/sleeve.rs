@@ -1,9 +1,9 @@
-//! Programs at the TAP device of sleeve, the userspace overlay (wire.md 6): hand frames for other peers to the daemon,
-//! and deliver the frames that the daemon has received.
+//! Programs at the TAP device of sleeve, the userspace overlay (wire.md 6): hand frames for other
+//! peers to the daemon, and deliver the frames that the daemon has received.
 //!
-//! A program that sends a frame by sleeve stores the peers in `skb->priority`, as in a VNI, and marks the frame in
-//! `skb->tc_index`. At the TAP they become the prefix that userspace reads. Frames that userspace writes have the short
-//! ID of their source peer in an 802.1Q tag.
+//! A program that sends a frame by sleeve stores the peers in `skb->priority`, as in a VNI, and
+//! marks the frame in `skb->tc_index`. At the TAP they become the prefix that userspace reads.
+//! Frames that userspace writes have the short ID of their source peer in an 802.1Q tag.
 
 use aya_ebpf::helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop};
 use aya_ebpf::programs::TcContext;
@@ -33,8 +33,8 @@ pub fn send(ctx: &TcContext, config: &Config, dst: u32, src: u32) -> i32 {
     redirect(config.sleeve_ifindex)
 }
 
-/// Sends a copy of a flood to userspace, for one neighbour or for all that are reached by sleeve. This overwrites
-/// `skb->priority` of the original frame, which the caller must restore.
+/// Sends a copy of a flood to userspace, for one neighbour or for all that are reached by sleeve.
+/// This overwrites `skb->priority` of the original frame, which the caller must restore.
 #[inline(always)]
 pub fn copy(ctx: &TcContext, neighbour: Option<u32>, origin: u32) -> bool {
     let Some(config) = config().filter(|config| config.sleeve_ifindex != 0) else {
@@ -45,7 +45,8 @@ pub fn copy(ctx: &TcContext, neighbour: Option<u32>, origin: u32) -> bool {
     ctx.clone_redirect(config.sleeve_ifindex, 0).is_ok()
 }
 
-/// Handles a frame that leaves through the TAP: one that a program has marked, or one from the bridge.
+/// Handles a frame that leaves through the TAP: one that a program has marked, or one from the
+/// bridge.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
     if tc_index(ctx) != u32::from(ROUTED) {
@@ -58,8 +59,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
     add_prefix(ctx, dst, src)
 }
 
-/// Puts the prefix in front of the frame. The kernel keeps the offsets of checksums and segments relative to the buffer,
-/// so they stay right.
+/// Puts the prefix in front of the frame. The kernel keeps the offsets of checksums and segments
+/// relative to the buffer, so they stay right.
 #[inline(always)]
 fn add_prefix(ctx: &TcContext, dst: u32, src: u32) -> i32 {
     let prefix = SleevePrefix {
@@ -86,8 +87,8 @@ fn add_prefix(ctx: &TcContext, dst: u32, src: u32) -> i32 {
 /// Handles a frame that userspace writes: it comes from another peer, for this host.
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
-    // The kernel has moved the tag from the packet to the context. A frame without a tag comes from a peer that has no
-    // short ID: only the bridge can deliver it.
+    // The kernel has moved the tag from the packet to the context. A frame without a tag comes from
+    // a peer that has no short ID: only the bridge can deliver it.
     if !has_vlan_tag(ctx) {
         return OK;
     }
@@ -98,7 +99,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let leaf = tag & u32::from(LEAF_TAG) != 0;
     let is_relayed = tag & u32::from(RELAYED_TAG) != 0;
 
-    // SAFETY: plain helper call. If the frame has a tag of its own, the kernel now moves that one to the context.
+    // SAFETY: plain helper call. If the frame has a tag of its own, the kernel now moves that one
+    // to the context.
     if unsafe { bpf_skb_vlan_pop(ctx.skb.skb) } != 0 {
         count!(ctx, drop_error);
         return DROP;

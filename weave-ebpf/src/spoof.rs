@@ -1,8 +1,9 @@
-//! Source addresses of containers: a container may send only from its own Ethernet, IPv4 and IPv6 addresses.
+//! Source addresses of containers: a container may send only from its own Ethernet, IPv4 and IPv6
+//! addresses.
 //!
-//! Only ports with an entry in `SOURCES` are checked. The receiver's kernel removes VLAN tags until it finds another
-//! protocol, so the packet behind the tags is checked. IP in 802.2 SNAP, MPLS or PPPoE is not checked: no kernel unpacks
-//! it unless it was configured to do so.
+//! Only ports with an entry in `SOURCES` are checked. The receiver's kernel removes VLAN tags until
+//! it finds another protocol, so the packet behind the tags is checked. IP in 802.2 SNAP, MPLS or
+//! PPPoE is not checked: no kernel unpacks it unless it was configured to do so.
 
 use core::mem::offset_of;
 
@@ -12,21 +13,23 @@ use network_types::arp::ArpHdr;
 use network_types::eth::{EthHdr, EtherType};
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::vlan::VlanHdr;
-use weave_common::{MAX_SOURCE_IPS, Refusal, Source, ipv4_mapped};
+use weave_common::{MAX_SOURCE_IPS, PortSources, RefusedFrame, ipv4_mapped};
 
 use crate::maps::{REFUSED, count};
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, ifindex, protocol, read};
 use crate::spoof_ipv6;
 
-/// Number of VLAN tags that are skipped. The outermost one is not among them: the kernel keeps it in the context.
+/// Number of VLAN tags that are skipped. The outermost one is not among them: the kernel keeps it
+/// in the context.
 const MAX_TAGS: usize = 2;
 
-/// Returns whether the kernel will treat the frame as the protocol that its header names. Unlike veth, netkit keeps the
-/// protocol that the sender's packet socket has claimed, by which an IP packet could pass all checks as something else.
-/// A refusal is counted.
+/// Returns whether the kernel will treat the frame as the protocol that its header names. Unlike
+/// veth, netkit keeps the protocol that the sender's packet socket has claimed, by which an IP
+/// packet could pass all checks as something else. A refusal is counted.
 #[inline(always)]
 pub fn has_consistent_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
-    // Smaller values in the header are lengths (IEEE 802.3), for which the kernel has small protocol numbers.
+    // Smaller values in the header are lengths (IEEE 802.3), for which the kernel has small
+    // protocol numbers.
     const FIRST_ETHER_TYPE: u16 = 0x600;
 
     let named = u16::from_be(eth.ether_type);
@@ -41,7 +44,7 @@ pub fn has_consistent_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
 
 /// Returns whether a port's frame has the source addresses of the container behind the port.
 #[inline(always)]
-pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
+pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &PortSources) -> bool {
     if eth.src_addr != source.mac {
         count!(ctx, drop_spoofed_mac);
         return false;
@@ -50,7 +53,8 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
     let (proto, at) = skip_tags(ctx, eth.ether_type, ETH_LEN);
     let claimed = match proto {
         ETH_P_IP => read::<[u8; 4]>(ctx, at + offset_of!(Ipv4Hdr, src_addr)),
-        // The address lengths need no check: no kernel accepts ARP with lengths other than those of Ethernet and IPv4.
+        // The address lengths need no check: no kernel accepts ARP with lengths other than those of
+        // Ethernet and IPv4.
         ETH_P_ARP => match ctx.load::<ArpHdr>(at) {
             Ok(arp) if arp.sha != source.mac => {
                 count!(ctx, drop_spoofed_mac);
@@ -66,7 +70,8 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
         _ => return true,
     };
 
-    // A packet that is too short or has too many tags cannot be read, and is refused: it could have any address.
+    // A packet that is too short or has too many tags cannot be read, and is refused: it could have
+    // any address.
     let known = claimed.is_some_and(|ip| has_ip(source, ip));
     if !known {
         count!(ctx, drop_spoofed_ip);
@@ -87,7 +92,8 @@ pub fn is_plain(ctx: &TcContext, eth: &EthHdr) -> bool {
     !is_hidden
 }
 
-/// Returns the EtherType and the offset of the packet behind the VLAN tags, given those of the Ethernet payload.
+/// Returns the EtherType and the offset of the packet behind the VLAN tags, given those of the
+/// Ethernet payload.
 #[inline(always)]
 pub fn skip_tags(ctx: &TcContext, mut proto: u16, mut at: usize) -> (u16, usize) {
     let mut tags = 0;
@@ -114,7 +120,7 @@ fn is_vlan(proto: u16) -> bool {
 
 /// Returns whether the container may send from this address.
 #[inline(always)]
-pub fn has_ip(source: &Source, ip: [u8; 4]) -> bool {
+pub fn has_ip(source: &PortSources, ip: [u8; 4]) -> bool {
     let ip = u32::from_be_bytes(ip);
     let mut i = 0;
     while i < MAX_SOURCE_IPS && i < source.count as usize {
@@ -138,7 +144,7 @@ pub fn record_refusal(ctx: &TcContext, eth: &EthHdr) {
         _ => Ok([0; 2]),
     };
 
-    let refusal = Refusal {
+    let refusal = RefusedFrame {
         // SAFETY: plain helper call.
         time_ns: unsafe { bpf_ktime_get_ns() },
         ip: ip.unwrap_or([0; 2]),

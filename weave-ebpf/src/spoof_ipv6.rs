@@ -1,8 +1,10 @@
-//! IPv6 packets of containers: their source addresses, and what they say in neighbour discovery (RFC 4861).
+//! IPv6 packets of containers: their source addresses, and what they say in neighbour discovery
+//! (RFC 4861).
 //!
-//! A container may not act as a router: others would take its advertisements for the network's. Nor may it claim another
-//! container's address in a neighbour advertisement. Extension headers and fragments hide neither (RFC 7113, RFC 6980):
-//! a packet that could be ICMPv6, but cannot be read, is dropped.
+//! A container may not act as a router: others would take its advertisements for the network's. Nor
+//! may it claim another container's address in a neighbour advertisement. Extension headers and
+//! fragments hide neither (RFC 7113, RFC 6980): a packet that could be ICMPv6, but cannot be read,
+//! is dropped.
 
 use core::mem::offset_of;
 
@@ -10,7 +12,7 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use network_types::icmp::Icmpv6Hdr;
 use network_types::ip::{IpProto, Ipv6Hdr};
-use weave_common::{Ipv6, MAX_SOURCE_IPS, Source};
+use weave_common::{Ipv6, MAX_SOURCE_IPS, PortSources};
 
 use crate::maps::{self, count};
 use crate::packet::ifindex;
@@ -19,7 +21,8 @@ use crate::packet::ifindex;
 const MAX_HEADERS: usize = 8;
 /// Minimum length of an extension header, and of an ICMPv6 message, in bytes.
 const MIN_HEADER: usize = 8;
-/// A neighbour discovery message with this many options or more is refused. Ordinary ones have at most two.
+/// A neighbour discovery message with this many options or more is refused. Ordinary ones have at
+/// most two.
 const MAX_OPTIONS: usize = 4;
 /// Number of ranges that nearly all containers stay within. A container's own addresses come first.
 const USUAL_RANGES: usize = 4;
@@ -32,7 +35,8 @@ pub const FRAGMENT: u8 = IpProto::Ipv6Frag as u8;
 const ICMPV6: u8 = IpProto::Ipv6Icmp as u8;
 pub const DESTINATION: u8 = IpProto::Ipv6Opts as u8;
 
-// Types of ICMPv6 messages: multicast listener discovery (RFC 2710, RFC 3810) and neighbour discovery.
+// Types of ICMPv6 messages: multicast listener discovery (RFC 2710, RFC 3810) and neighbour
+// discovery.
 const LISTENER_REPORT: u8 = 131;
 const LISTENER_DONE: u8 = 132;
 pub const ROUTER_SOLICITATION: u8 = 133;
@@ -54,8 +58,8 @@ struct Start {
 
 const _: () = assert!(offset_of!(Start, source) == offset_of!(Ipv6Hdr, src_addr));
 
-/// Result of a check. Only `is_genuine` updates the counters, because the debug build logs with each count and has
-/// hardly any stack left in the functions below it.
+/// Result of a check. Only `is_genuine` updates the counters, because the debug build logs with
+/// each count and has hardly any stack left in the functions below it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 enum Verdict {
@@ -65,9 +69,10 @@ enum Verdict {
     Router,
 }
 
-/// Returns whether the IPv6 packet at this offset has a source address of the container. Refusals are counted.
+/// Returns whether the IPv6 packet at this offset has a source address of the container. Refusals
+/// are counted.
 #[inline(always)]
-pub fn is_genuine(ctx: &TcContext, source: &Source, at: usize) -> bool {
+pub fn is_genuine(ctx: &TcContext, source: &PortSources, at: usize) -> bool {
     match check(ctx, source, at) {
         Verdict::Genuine => return true,
         Verdict::SpoofedIp => count!(ctx, drop_spoofed_ip),
@@ -77,8 +82,9 @@ pub fn is_genuine(ctx: &TcContext, source: &Source, at: usize) -> bool {
     false
 }
 
-/// Returns whether the IPv6 packet at this offset, from a container that may use any address, could be a neighbour advertisement
-/// behind extension headers. `networks.rs` would not see that it claims a gateway's address.
+/// Returns whether the IPv6 packet at this offset, from a container that may use any address, could
+/// be a neighbour advertisement behind extension headers. `networks.rs` would not see that it
+/// claims a gateway's address.
 #[inline(always)]
 pub fn hides_advertisement(ctx: &TcContext, at: usize) -> bool {
     let Ok(ip) = ctx.load::<Start>(at) else {
@@ -94,7 +100,7 @@ pub fn hides_advertisement(ctx: &TcContext, at: usize) -> bool {
 }
 
 #[inline(never)]
-fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
+fn check(ctx: &TcContext, source: &PortSources, at: usize) -> Verdict {
     let Ok(ip) = ctx.load::<Start>(at) else {
         return Verdict::SpoofedIp;
     };
@@ -115,20 +121,22 @@ fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
     unsafe { check_payload(ctx.skb.skb, at, ip.next, payload_len, unspecified) }
 }
 
-/// Returns whether the container behind `port`, whose entry is `source`, may send from this address.
+/// Returns whether the container behind `port`, whose entry is `source`, may send from this
+/// address.
 ///
-/// Most verifiers follow each turn of a loop, for each way in which it can be reached: all ranges cost them 15,000
-/// instructions each time. So only the first ranges are searched in place, and long lists in a global function.
+/// Most verifiers follow each turn of a loop, for each way in which it can be reached: all ranges
+/// cost them 15,000 instructions each time. So only the first ranges are searched in place, and
+/// long lists in a global function.
 #[inline(always)]
-pub fn has_ip(port: u32, source: &Source, ip: Ipv6) -> bool {
+pub fn has_ip(port: u32, source: &PortSources, ip: Ipv6) -> bool {
     if is_among_first(USUAL_RANGES, source, ip) {
         return true;
     }
     usize::from(source.count_ipv6) > USUAL_RANGES && port_has_ipv6(port, ip[0], ip[1]) != 0
 }
 
-/// Returns 1 if any range of the port has the address with these two halves. The entry is looked up again, because global
-/// functions of Linux 5.10 take no pointers.
+/// Returns 1 if any range of the port has the address with these two halves. The entry is looked up
+/// again, because global functions of Linux 5.10 take no pointers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn port_has_ipv6(port: u32, high: u64, low: u64) -> u32 {
@@ -140,7 +148,7 @@ extern "C" fn port_has_ipv6(port: u32, high: u64, low: u64) -> u32 {
 
 /// Returns whether one of the first `ranges` ranges of `source` has the address.
 #[inline(always)]
-fn is_among_first(ranges: usize, source: &Source, ip: Ipv6) -> bool {
+fn is_among_first(ranges: usize, source: &PortSources, ip: Ipv6) -> bool {
     let high = u64::from_be(ip[0]);
     let low = u64::from_be(ip[1]);
     let mut i = 0;
@@ -154,8 +162,9 @@ fn is_among_first(ranges: usize, source: &Source, ip: Ipv6) -> bool {
     false
 }
 
-/// Checks everything else in the IPv6 packet at offset `at`. `unspecified` is set if the packet has no source address. The function is
-/// global, so that the verifier checks it once and not for each number of VLAN tags.
+/// Checks everything else in the IPv6 packet at offset `at`. `unspecified` is set if the packet has
+/// no source address. The function is global, so that the verifier checks it once and not for each
+/// number of VLAN tags.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -183,8 +192,8 @@ unsafe extern "C" fn check_payload(
             break;
         }
 
-        // The header must lie within the IP packet: in a fragment, receivers replace any bytes after its end by the
-        // next fragment.
+        // The header must lie within the IP packet: in a fragment, receivers replace any bytes
+        // after its end by the next fragment.
         let header = ctx
             .load::<[u8; 4]>(at)
             .ok()
@@ -217,8 +226,8 @@ unsafe extern "C" fn check_payload(
     Verdict::Genuine
 }
 
-/// Checks the ICMPv6 message at this offset. The function is global, so that the verifier checks it once and not for each
-/// sequence of extension headers.
+/// Checks the ICMPv6 message at this offset. The function is global, so that the verifier checks it
+/// once and not for each sequence of extension headers.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -243,8 +252,9 @@ unsafe extern "C" fn check_icmp(
         ROUTER_ADVERTISEMENT | REDIRECT => return Verdict::Router,
         ROUTER_SOLICITATION => at + Icmpv6Hdr::LEN,
         NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => {
-            // A solicitation without a source address asks whether anybody else has the container's new address (RFC
-            // 4862 section 5.4). Such a probe for another container's address would prevent the owner from using it.
+            // A solicitation without a source address asks whether anybody else has the container's
+            // new address (RFC 4862 section 5.4). Such a probe for another container's address
+            // would prevent the owner from using it.
             let is_own = (kind == NEIGHBOUR_SOLICITATION && !unspecified)
                 || ctx
                     .load::<Ipv6>(at + Icmpv6Hdr::LEN)
@@ -266,16 +276,18 @@ unsafe extern "C" fn check_icmp(
     }
 }
 
-/// Returns whether all MAC address options name the container. Receivers believe the option, not the Ethernet header.
+/// Returns whether all MAC address options name the container. Receivers believe the option, not
+/// the Ethernet header.
 #[inline(always)]
-fn has_own_mac(ctx: &TcContext, source: &Source, options: usize) -> bool {
+fn has_own_mac(ctx: &TcContext, source: &PortSources, options: usize) -> bool {
     const SOURCE_MAC: u8 = 1;
     const TARGET_MAC: u8 = 2;
 
     let mut at = options;
     let mut i = 0;
     while i < MAX_OPTIONS {
-        // Receivers discard messages with incomplete options or ones of length zero (RFC 4861 section 4.6).
+        // Receivers discard messages with incomplete options or ones of length zero (RFC 4861
+        // section 4.6).
         let Ok([kind, len, mac @ ..]) = ctx.load::<[u8; 8]>(at) else {
             return true;
         };

@@ -1,7 +1,8 @@
 //! Substitutes for the MAC addresses that users choose.
 //!
-//! All networks share the bridge and the tables of MAC addresses, so two containers with the same address would take each
-//! other's frames. A chosen address therefore ends at the container's port, and everything else sees a random one.
+//! All networks share the bridge and the tables of MAC addresses, so two containers with the same
+//! address would take each other's frames. A chosen address therefore ends at the container's port,
+//! and everything else sees a random one.
 
 use core::mem::offset_of;
 
@@ -34,12 +35,13 @@ const ICMP: usize = ETH_LEN + Ipv6Hdr::LEN;
 /// Replaces the chosen address in a frame that a container sends.
 #[inline(always)]
 pub fn apply(ctx: &TcContext) {
-    // SAFETY: a call within BPF, with the context of this program. The verifier demands a result, which must stay in use.
+    // SAFETY: a call within BPF, with the context of this program. The verifier demands a result,
+    // which must stay in use.
     core::hint::black_box(unsafe { substitute_source(ctx.skb.skb) });
 }
 
-/// Restores the chosen address in a frame for a container. Frames that skip the port don't need that: they are marked as
-/// addressed to the container.
+/// Restores the chosen address in a frame for a container. Frames that skip the port don't need
+/// that: they are marked as addressed to the container.
 #[inline(always)]
 pub fn revert(ctx: &TcContext) {
     if let Some(Pair { chosen, substitute }) = addresses(ctx) {
@@ -53,7 +55,8 @@ fn addresses(ctx: &TcContext) -> Option<&'static Pair> {
     unsafe { SUBSTITUTES.get(ifindex(ctx)) }
 }
 
-/// Returns 1 if it has changed the frame. The function is global, so that the verifier checks it once.
+/// Returns 1 if it has changed the frame. The function is global, so that the verifier checks it
+/// once.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -87,7 +90,8 @@ unsafe extern "C" fn substitute_source(skb: *mut __sk_buff) -> u32 {
     1
 }
 
-/// Returns the offset of the value of the first option in neighbour discovery, where Linux puts its MAC address.
+/// Returns the offset of the value of the first option in neighbour discovery, where Linux puts its
+/// MAC address.
 #[inline(always)]
 fn discovery_option(ctx: &TcContext) -> Option<usize> {
     const VALUE: usize = ICMP + Icmpv6Hdr::LEN + 2;

@@ -28,9 +28,9 @@ pub enum Fit {
     Refuse,
 }
 
-/// Returns whether userspace must relay a frame. Either the next hop is reached by sleeve, or the frame exceeds the MTU
-/// of a path on which the kernel must not fragment ([`NextHop::MTU_LIMITED`]). `outer` is the length of the headers around
-/// the frame.
+/// Returns whether userspace must relay a frame. Either the next hop is reached by sleeve, or the
+/// frame exceeds the MTU of a path on which the kernel must not fragment
+/// ([`NextHop::MTU_LIMITED`]). `outer` is the length of the headers around the frame.
 #[inline(always)]
 pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextHop) -> bool {
     hop.flags & NextHop::SLEEVE != 0
@@ -38,7 +38,8 @@ pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextH
             && packet_len(ctx, eth.ether_type, outer) > hop.mtu)
 }
 
-/// Returns the length of the IP packet in a frame behind `outer` bytes, or that of one segment of a GSO packet.
+/// Returns the length of the IP packet in a frame behind `outer` bytes, or that of one segment of a
+/// GSO packet.
 #[inline(always)]
 pub fn packet_len(ctx: &TcContext, ether_type: u16, outer: usize) -> u32 {
     // SAFETY: reads a field of the context.
@@ -50,7 +51,8 @@ pub fn packet_len(ctx: &TcContext, ether_type: u16, outer: usize) -> u32 {
     }
 }
 
-/// Compares a frame, or each segment of a GSO packet, with `mtu`, the length of the largest inner IP packet.
+/// Compares a frame, or each segment of a GSO packet, with `mtu`, the length of the largest inner
+/// IP packet.
 #[inline(always)]
 pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
     let len = packet_len(ctx, eth.ether_type, 0);
@@ -70,8 +72,8 @@ pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
     }
 }
 
-/// Returns the length of one segment's IP packet, which begins at `ip`. The headers of GSO packets are in the linear
-/// part.
+/// Returns the length of one segment's IP packet, which begins at `ip`. The headers of GSO packets
+/// are in the linear part.
 #[inline(always)]
 fn segment_len(ctx: &TcContext, ether_type: u16, ip: usize, gso_size: u32) -> u32 {
     /// Offset of the header's length in a TCP header.
@@ -125,9 +127,10 @@ struct IcmpError<P, C> {
     icmp: C,
 }
 
-/// Length of the quotation of the offending packet in the ICMP error, in bytes. RFC 792 asks for less. But a packet
-/// whose checksum is not computed yet cannot be cut before the checksum's field (behind up to 60 bytes of IPv4 header
-/// and 18 of TCP). RFC 4443 section 2.4 (c) asks for as much as fits 1280 bytes; this suffices to find the socket.
+/// Length of the quotation of the offending packet in the ICMP error, in bytes. RFC 792 asks for
+/// less. But a packet whose checksum is not computed yet cannot be cut before the checksum's field
+/// (behind up to 60 bytes of IPv4 header and 18 of TCP). RFC 4443 section 2.4 (c) asks for as much
+/// as fits 1280 bytes; this suffices to find the socket.
 const QUOTED_LEN: usize = 96;
 
 /// Quotation of the offending packet, which begins with the IP header `P`.
@@ -138,12 +141,13 @@ struct Quotation<P, const REST: usize> {
     rest: [u8; REST],
 }
 
-/// Reads the quotation from the packet to `place`. `TcContext::load` would need twice the stack space.
+/// Reads the quotation from the packet to `place`. `TcContext::load` would need twice the stack
+/// space.
 #[inline(always)]
 fn quote<'a, T: Copy>(ctx: &TcContext, place: &'a mut MaybeUninit<T>) -> Option<&'a mut T> {
     let size = size_of::<T>() as u32;
-    // SAFETY: `place` is writable for its size. If the helper succeeds it has written all bytes, and all header types
-    // consist of integers.
+    // SAFETY: `place` is writable for its size. If the helper succeeds it has written all bytes,
+    // and all header types consist of integers.
     unsafe {
         let error = bpf_skb_load_bytes(
             ctx.skb.skb.cast(),
@@ -164,8 +168,8 @@ fn resize(ctx: &TcContext, added: usize) -> bool {
     error == 0 && ctx.adjust_room(added as i32, mode, 0).is_ok()
 }
 
-// `ipv4` and `ipv6` are functions of their own for the sake of the stack: a program and the functions it calls share
-// 512 bytes.
+// `ipv4` and `ipv6` are functions of their own for the sake of the stack: a program and the
+// functions it calls share 512 bytes.
 
 #[inline(never)]
 fn ipv4(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {

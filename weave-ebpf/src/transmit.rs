@@ -1,4 +1,5 @@
-//! Frames to other peers, from containers' ports and from the bridge: the choice between VXLAN and sleeve.
+//! Frames to other peers, from containers' ports and from the bridge: the choice between VXLAN and
+//! sleeve.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -13,7 +14,8 @@ use crate::packet::{
 use crate::too_big::Fit;
 use crate::{allowed, encap, flood, host_nat, learn, lease, policy, resolve, sleeve, too_big};
 
-/// Handles a frame that the bridge sends to the overlay, through the VXLAN device or the TAP of sleeve.
+/// Handles a frame that the bridge sends to the overlay, through the VXLAN device or the TAP of
+/// sleeve.
 #[inline(always)]
 pub fn from_bridge(ctx: &TcContext) -> i32 {
     if lease::has_ended(ctx) {
@@ -52,12 +54,14 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
                 return DROP;
             }
             Some(to) => by_mac = to.peer.into(),
-            // The bridge has learnt that the address is behind sleeve, so userspace may know it as well.
+            // The bridge has learnt that the address is behind sleeve, so userspace may know it as
+            // well.
             None if ifindex(ctx) == config.sleeve_ifindex => return OK,
             None => {}
         }
     } else if ifindex(ctx) != config.vxlan_ifindex {
-        // The bridge gives the host's own broadcasts to every port, also to those that must not flood.
+        // The bridge gives the host's own broadcasts to every port, also to those that must not
+        // flood.
         return DROP;
     }
 
@@ -75,8 +79,9 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     DROP
 }
 
-/// Leaves a container's frame to the bridge with `verdict`, which is `NEXT` if the filter of a bandwidth limit has to queue
-/// it first. The length is checked here, because the sender cannot be answered later. `peer` may be [`allowed::ALL`].
+/// Leaves a container's frame to the bridge with `verdict`, which is `NEXT` if the filter of a
+/// bandwidth limit has to queue it first. The length is checked here, because the sender cannot be
+/// answered later. `peer` may be [`allowed::ALL`].
 #[inline(always)]
 pub fn pass_to_bridge(ctx: &TcContext, eth: &EthHdr, peer: u32, verdict: i32) -> i32 {
     if peer != allowed::ALL
@@ -144,7 +149,8 @@ pub fn send_to_peer(
     let is_ip = matches!(eth.ether_type, ETH_P_IP | ETH_P_IPV6);
     if from_port && is_ip && !fragment && hop.flags & NextHop::NO_BYPASS == 0 {
         match encap::send(ctx, eth, hop, vni(dst, config.short_id)) {
-            // The kernel has refused to add the headers. The VXLAN device, used below, can send such frames.
+            // The kernel has refused to add the headers. The VXLAN device, used below, can send
+            // such frames.
             NEXT => {}
             verdict => return verdict,
         }

@@ -1,4 +1,5 @@
-//! Program at an underlay interface: decapsulates or relays the VXLAN packets that arrive from other hosts.
+//! Program at an underlay interface: decapsulates or relays the VXLAN packets that arrive from
+//! other hosts.
 
 use core::mem::offset_of;
 use core::ops::ControlFlow::{self, Break, Continue};
@@ -7,7 +8,7 @@ use aya_ebpf::programs::TcContext;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::udp::UdpHdr;
 use network_types::vxlan::{VXLAN_I_FLAG_MASK, VxlanHdr};
-use weave_common::allowed::Authority;
+use weave_common::allowed::MacAuthority;
 use weave_common::{Config, MacEntry};
 
 use crate::decap::{self, Delivery};
@@ -43,7 +44,8 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
     let outer = match header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
         Some(outer) => outer,
         None => {
-            // The headers are not in the linear part. Moving them there costs time, so only for the overlay's ports.
+            // The headers are not in the linear part. Moving them there costs time, so only for the
+            // overlay's ports.
             let Ok(port) = ctx.load::<[u8; 2]>(offset_of!(Outer<I>, udp) + offset_of!(UdpHdr, dst))
             else {
                 return NEXT;
@@ -90,8 +92,8 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
         },
     };
 
-    // The program at the VXLAN device handles neighbour discovery, from which it learns the owners of addresses, and
-    // frames that must pass the bridge for NAT.
+    // The program at the VXLAN device handles neighbour discovery, from which it learns the owners
+    // of addresses, and frames that must pass the bridge for NAT.
     if resolve::is_message(ctx, &outer.inner, Outer::<I>::LEN as usize)
         || !host_nat::may_skip_bridge(ctx, Outer::<I>::LEN)
     {
@@ -102,8 +104,8 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
     decap::deliver(ctx, outer, delivery)
 }
 
-/// Returns whether the inner packet may be neighbour discovery, also behind extension headers, in a cluster with host keys. Its
-/// admission depends on more than the flow cache knows.
+/// Returns whether the inner packet may be neighbour discovery, also behind extension headers, in a
+/// cluster with host keys. Its admission depends on more than the flow cache knows.
 #[inline(always)]
 fn may_hide_discovery<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> bool {
     let hop_limit = size_of::<Outer<I>>() + offset_of!(Ipv6Hdr, hop_limit);
@@ -112,7 +114,8 @@ fn may_hide_discovery<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Oute
         && ctx.load(hop_limit) == Ok(allowed::DISCOVERY_HOP_LIMIT)
 }
 
-/// Returns the packet's entry in the flow cache; `None` if the packet is for another peer, or cannot be cached.
+/// Returns the packet's entry in the flow cache; `None` if the packet is for another peer, or
+/// cannot be cached.
 ///
 /// This function is not inlined, to save stack space.
 #[inline(never)]
@@ -141,8 +144,9 @@ fn cache_entry<I: OuterIp>(
     })
 }
 
-/// Validates the sender and learns the source address. Returns the container of an IP frame for this host, which depends
-/// only on the packet's [`Key`]. Handles all other packets completely, and returns their verdict.
+/// Validates the sender and learns the source address. Returns the container of an IP frame for
+/// this host, which depends only on the packet's [`Key`]. Handles all other packets completely, and
+/// returns their verdict.
 #[inline(always)]
 fn look_up<I: OuterIp>(
     ctx: &TcContext,
@@ -157,7 +161,8 @@ fn look_up<I: OuterIp>(
     let (dst, src) = vni_peers(outer.vxlan.vni());
     let ip = outer.ip.src();
     if is_heartbeat(&outer.inner) {
-        // The VXLAN device of some kernels of 2024 drops frames without a source address (commit f58f45c1e5b9).
+        // The VXLAN device of some kernels of 2024 drops frames without a source address (commit
+        // f58f45c1e5b9).
         if outer.udp.check == [0; 2] {
             store_at(ctx, size_of::<Outer<I>>() - ETH_LEN + 6, &heartbeat::SOURCE);
         }
@@ -167,8 +172,8 @@ fn look_up<I: OuterIp>(
     let Some(sender) = receive::sender(ctx, config, &ip, src) else {
         return Break(DROP);
     };
-    // With ESP offload, decrypted packets arrive here once more. The host's stack checks them against the IPsec policy,
-    // and packets at another interface against its reverse-path filter.
+    // With ESP offload, decrypted packets arrive here once more. The host's stack checks them
+    // against the IPsec policy, and packets at another interface against its reverse-path filter.
     if sender.mark != 0 || sender.ifindex != ifindex(ctx) {
         count!(to_stack);
         return Break(NEXT);
@@ -181,8 +186,8 @@ fn look_up<I: OuterIp>(
         if !can_relay_directly::<I>(hop)
             || too_big::is_for_userspace(ctx, &outer.inner, Outer::<I>::LEN as usize, hop)
         {
-            // The packet takes the host's stack and the VXLAN device, which can change between IPv4 and IPv6,
-            // reassemble fragments, merge segments, and use IPsec.
+            // The packet takes the host's stack and the VXLAN device, which can change between IPv4
+            // and IPv6, reassemble fragments, merge segments, and use IPsec.
             count!(to_stack);
             return Break(NEXT);
         }
@@ -201,7 +206,7 @@ fn look_up<I: OuterIp>(
 
     let inner = &outer.inner;
     let authority = if !allowed::is_on(config) {
-        Authority::Unchecked
+        MacAuthority::Unchecked
     } else if sender.short_id == src
         && let Some(authority) = allowed::admit_by_address(ctx, Outer::<I>::LEN, src)
     {

@@ -1,5 +1,6 @@
-//! Programs at the kernel's VXLAN device (in collect-metadata mode), the bridge's port to the overlay: deliver or relay
-//! the frames that the kernel has decapsulated, and send frames from the bridge to other peers.
+//! Programs at the kernel's VXLAN device (in collect-metadata mode), the bridge's port to the
+//! overlay: deliver or relay the frames that the kernel has decapsulated, and send frames from the
+//! bridge to other peers.
 
 use aya_ebpf::bindings::{BPF_F_TUNINFO_IPV6, bpf_tunnel_key};
 use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;
@@ -30,8 +31,8 @@ struct Arrival {
     packets: u32,
 }
 
-/// Handles a frame from an ESP tunnel, or one that the host's network stack has decapsulated: a flood, ARP, or one that
-/// only the device can receive.
+/// Handles a frame from an ESP tunnel, or one that the host's network stack has decapsulated: a
+/// flood, ARP, or one that only the device can receive.
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
     let (Some(config), Some(eth)) = (config(), eth(ctx)) else {
@@ -81,7 +82,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     encap::send_by_device(ctx, hop)
 }
 
-/// Returns whether the peer `src` is one of several neighbours at `ip`, whose packets cannot be told apart.
+/// Returns whether the peer `src` is one of several neighbours at `ip`, whose packets cannot be
+/// told apart.
 #[inline(always)]
 fn shares_address(src: u32, ip: &Ipv6) -> bool {
     peer(src).is_some_and(|hop| {
@@ -91,7 +93,8 @@ fn shares_address(src: u32, ip: &Ipv6) -> bool {
 
 /// Sets `arrival`, or returns `false` if the frame is refused or a heartbeat.
 ///
-/// This function is not inlined, to save stack space. The verifier would refuse the undefined bytes of an `Option`.
+/// This function is not inlined, to save stack space. The verifier would refuse the undefined bytes
+/// of an `Option`.
 #[inline(never)]
 fn accept(ctx: &TcContext, config: &Config, eth: &EthHdr, arrival: &mut Arrival) -> bool {
     let accepted = match tunnel_key(ctx) {
@@ -115,8 +118,8 @@ fn accept_from_stack(
 ) -> Option<Arrival> {
     let (dst, src) = vni_peers(key.tunnel_id);
     if is_heartbeat(eth) || (eth.dst_addr == [0; 6] && eth.src_addr == heartbeat::SOURCE) {
-        // An unknown address is left to the daemon, because the address of a peer may change. The zero address is refused,
-        // because it stands for a tunnel.
+        // An unknown address is left to the daemon, because the address of a peer may change. The
+        // zero address is refused, because it stands for a tunnel.
         if ip != [0; 2] && sender(&ip).is_none_or(|sender| receive::is_protected(ctx, sender)) {
             heartbeat::report(ctx, eth, ip, (dst, src));
         }
@@ -124,7 +127,8 @@ fn accept_from_stack(
     }
 
     let neighbour = receive::sender(ctx, config, &ip, src)?;
-    // The mark of decrypted packets is cleared: it must not influence routes and firewall rules for the inner packet.
+    // The mark of decrypted packets is cleared: it must not influence routes and firewall rules for
+    // the inner packet.
     ctx.set_mark(mark(ctx) & !neighbour.mark);
 
     Some(Arrival {
@@ -177,7 +181,8 @@ fn accept_from_tunnel(ctx: &TcContext, config: &Config, eth: &EthHdr) -> Option<
 fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
     // SAFETY: all-zero is a valid value of this struct of integers.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
-    // SAFETY: `key` is valid for the size given. The kernel refuses if the packet has the other family.
+    // SAFETY: `key` is valid for the size given. The kernel refuses if the packet has the other
+    // family.
     let mut get = |flags| unsafe {
         bpf_skb_get_tunnel_key(ctx.skb.skb, &mut key, encap::SHORT_KEY_LEN, flags) == 0
     };
@@ -196,7 +201,8 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
     }
 }
 
-/// Handles a frame that leaves through the device: one that already has a tunnel key, one of the daemon, or one from the bridge.
+/// Handles a frame that leaves through the device: one that already has a tunnel key, one of the
+/// daemon, or one from the bridge.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
     let is_routed = tc_index(ctx) == u32::from(ROUTED);

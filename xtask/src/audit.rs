@@ -1,5 +1,5 @@
-//! `cargo xtask audit`: checks licences, duplicate crates and security advisories with cargo-deny, and the workflow with
-//! actionlint.
+//! `cargo xtask audit`: checks licences, duplicate crates and security advisories with cargo-deny,
+//! and the workflow with actionlint.
 
 use std::fs;
 use std::path::PathBuf;

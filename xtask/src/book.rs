@@ -1,7 +1,7 @@
 //! `cargo xtask book`: builds the manual with mdBook, and checks the links of the site.
 //!
-//! Pages link to files outside `docs`, which mdBook would not publish. The site is therefore built from a copy that has the
-//! layout of the repository, so the same relative links work in both.
+//! Pages link to files outside `docs`, which mdBook would not publish. The site is therefore built
+//! from a copy that has the layout of the repository, so the same relative links work in both.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +22,8 @@ const PROJECT_PAGES: &str = "
 - [Security](SECURITY.md)
 - [Changelog](CHANGELOG.md)
 ";
-/// Replaces mdBook's start page: that is a copy of the first chapter, whose links work only inside `docs`.
+/// Replaces mdBook's start page: that is a copy of the first chapter, whose links work only inside
+/// `docs`.
 const START_PAGE: &str = r#"<!DOCTYPE html>
 <title>weave</title>
 <meta http-equiv="refresh" content="0; url=docs/README.html">
@@ -109,7 +110,8 @@ fn read_pages(directory: &Path) -> Result<Pages> {
     Ok(pages)
 }
 
-/// Returns whether a link on `page` leads to a file of the site, and to an element in it if it names one.
+/// Returns whether a link on `page` leads to a file of the site, and to an element in it if it
+/// names one.
 fn resolves(site: &Path, pages: &Pages, page: &Path, link: &str) -> bool {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let path = match file {
@@ -127,7 +129,8 @@ fn resolves(site: &Path, pages: &Pages, page: &Path, link: &str) -> bool {
     html.is_some_and(|html| attributes(html, "id").contains(&anchor))
 }
 
-/// Returns the values of an attribute in all tags. mdBook puts values in double quotes, and escapes `<` in text.
+/// Returns the values of an attribute in all tags. mdBook puts values in double quotes, and escapes
+/// `<` in text.
 fn attributes<'a>(html: &'a str, name: &str) -> Vec<&'a str> {
     let start = format!(" {name}=\"");
     let values = html.split('<').filter_map(|rest| {

@@ -1,7 +1,8 @@
 //! Builds the programs of the workspace.
 //!
-//! Cargo derives the features of all libraries from the selected packages, and compiles them again for each other
-//! selection. All development builds therefore select the whole workspace: lab and tests share one build.
+//! Cargo derives the features of all libraries from the selected packages, and compiles them again
+//! for each other selection. All development builds therefore select the whole workspace: lab and
+//! tests share one build.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -19,8 +20,8 @@ pub fn programs() -> Result<()> {
     programs_with(&["--workspace".to_owned()], Arch::HOST).map(drop)
 }
 
-/// Builds those programs together with the targets that Cargo's `options` select, which keeps all processors busy.
-/// Returns the directory of the programs.
+/// Builds those programs together with the targets that Cargo's `options` select, which keeps all
+/// processors busy. Returns the directory of the programs.
 pub fn programs_with(options: &[String], arch: Arch) -> Result<PathBuf> {
     let mut directory = target();
     if arch == Arch::HOST {
@@ -39,19 +40,21 @@ pub fn programs_with(options: &[String], arch: Arch) -> Result<PathBuf> {
     Ok(directory.join("debug"))
 }
 
-/// Builds one program and `weave-ctl` with the development profile, and returns the path of the former.
+/// Builds one program and `weave-ctl` with the development profile, and returns the path of the
+/// former.
 pub fn program(name: &str) -> Result<PathBuf> {
     let options = ["--workspace".to_owned(), format!("--bin={name}")];
     Ok(programs_with(&options, Arch::HOST)?.join(name))
 }
 
-/// Builds the files that a development build of `weave-ctl` contains, into the directory that `.cargo/config.toml` names.
+/// Builds the files that a development build of `weave-ctl` contains, into the directory that
+/// `.cargo/config.toml` names.
 pub fn embedded() -> Result<()> {
     ebpf::build(&setup::compiler()?, Arch::HOST, &root().join("target/bpf"))
 }
 
-/// Builds `weave-ctl` as it is released: optimised, static, and with the BPF programs of the pinned compiler. Returns
-/// its path.
+/// Builds `weave-ctl` as it is released: optimised, static, and with the BPF programs of the pinned
+/// compiler. Returns its path.
 pub fn release(arch: Arch) -> Result<PathBuf> {
     cross::set_up(arch)?;
     let directory = target().join(triple(arch));
@@ -63,7 +66,8 @@ pub fn release(arch: Arch) -> Result<PathBuf> {
 
     let mut flags = remapped_paths();
     flags.push("-Ctarget-feature=+crt-static".to_owned());
-    // Packed relocations save 1.5 MB. A static program applies them itself, which glibc does since 2.36.
+    // Packed relocations save 1.5 MB. A static program applies them itself, which glibc does since
+    // 2.36.
     let glibc = output_of("getconf", &["GNU_LIBC_VERSION"]).unwrap_or_default();
     if arch == Arch::Amd64 && glibc.as_str() >= "glibc 2.36" {
         flags.push("-Clink-arg=-Wl,-z,pack-relative-relocs".to_owned());

@@ -1,21 +1,22 @@
-//! Builds the files that `weave-ctl` contains (weave-ctl/dataplane/embedded): the BPF objects and the two helper programs.
+//! Builds the files that `weave-ctl` contains (weave-ctl/dataplane/embedded): the BPF objects and
+//! the two helper programs.
 //!
 //! # Toolchain
 //!
-//! No prebuilt `core` library exists for the target, so compiler and library source must have the same version. A
-//! release uses rustc 1.95.0 (`PINNED_RUSTC` in `xtask/src/toolchain.rs`), because verifiers judge the generated
-//! code. Other builds use `$EBPF_RUSTC`, else that version, else any compiler that has the library source (`rustup
-//! component add rust-src`, or Debian's `rustc-web` with `rust-web-src`). bpf-linker must use the compiler's LLVM
-//! version: it is built into `target/tools` against the library that the compiler uses. `$BPF_LINKER` selects another
-//! one.
+//! No prebuilt `core` library exists for the target, so compiler and library source must have the
+//! same version. A release uses rustc 1.95.0 (`PINNED_RUSTC` in `xtask/src/toolchain.rs`), because
+//! verifiers judge the generated code. Other builds use `$EBPF_RUSTC`, else that version, else any
+//! compiler that has the library source (`rustup component add rust-src`, or Debian's `rustc-web`
+//! with `rust-web-src`). bpf-linker must use the compiler's LLVM version: it is built into
+//! `target/tools` against the library that the compiler uses. `$BPF_LINKER` selects another one.
 //!
-//! `weave-ctl` contains the objects and both static programs (`weave-ctl/dataplane/embedded`). A plain `cargo build`
-//! takes them from `target/bpf`. If they are missing, a development build still compiles, with a warning that names
-//! the command.
+//! `weave-ctl` contains the objects and both static programs (`weave-ctl/dataplane/embedded`). A
+//! plain `cargo build` takes them from `target/bpf`. If they are missing, a development build still
+//! compiles, with a warning that names the command.
 //!
-//! The programs are built twice. `weave-debug.bpf.o` has the feature `log` of `weave-ebpf`, with which the programs
-//! log single packets through aya-log. The daemon loads this version if its log level is debug. The normal version
-//! contains no logging code.
+//! The programs are built twice. `weave-debug.bpf.o` has the feature `log` of `weave-ebpf`, with
+//! which the programs log single packets through aya-log. The daemon loads this version if its log
+//! level is debug. The normal version contains no logging code.
 
 use std::env;
 use std::fs;
@@ -32,10 +33,12 @@ use crate::vm::Arch;
 
 /// Environment variable that tells the build of `weave-ctl` the directory of the files.
 pub const EMBEDDED_DIR: &str = "WEAVE_EMBEDDED_DIR";
-/// Programs that run without the host's libraries: in containers, and as the plugin of container runtimes.
+/// Programs that run without the host's libraries: in containers, and as the plugin of container
+/// runtimes.
 const HELPERS: [&str; 2] = ["weave-wait", "weave-plugin"];
 
-/// Brings the files in `directory` up to date. The helpers are built for `arch`; the BPF programs suit all architectures.
+/// Brings the files in `directory` up to date. The helpers are built for `arch`; the BPF programs
+/// suit all architectures.
 pub fn build(compiler: &Compiler, arch: Arch, directory: &Path) -> Result<()> {
     setup::install_with_build_tools(&[])?;
     fs::create_dir_all(directory)?;
@@ -76,7 +79,8 @@ fn build_helpers(arch: Arch, directory: &Path) -> Result<()> {
     })
 }
 
-/// Writes a file unless it has this content already, because a newer file makes Cargo build `weave-ctl` again.
+/// Writes a file unless it has this content already, because a newer file makes Cargo build
+/// `weave-ctl` again.
 fn update(path: &Path, content: &[u8]) -> Result<()> {
     if fs::read(path).is_ok_and(|old| old == content) {
         return Ok(());
@@ -112,10 +116,12 @@ fn command(compiler: &Compiler, linker: &Path) -> Command {
 fn flags(compiler: &Compiler, linker: &Path) -> Vec<String> {
     let mut flags = vec![
         format!("--cfg=bpf_target_arch={:?}", env::consts::ARCH),
-        // The instructions of Linux 5.1 compute with 32 bits directly. Without them the programs are longer, and Linux 7.3
-        // cannot count the turns of one loop, and so verifies most programs twice.
+        // The instructions of Linux 5.1 compute with 32 bits directly. Without them the programs
+        // are longer, and Linux 7.3 cannot count the turns of one loop, and so verifies most
+        // programs twice.
         "-Ctarget-cpu=v3".to_owned(),
-        // bpf-linker generates BTF from the debug info; BTF gives `bpftool map dump` its field names.
+        // bpf-linker generates BTF from the debug info; BTF gives `bpftool map dump` its field
+        // names.
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
         format!("-Clinker={}", linker.display()),
@@ -127,8 +133,8 @@ fn flags(compiler: &Compiler, linker: &Path) -> Vec<String> {
     flags
 }
 
-/// Returns the object without DWARF, which is only needed to generate BTF. The kernel also loads objects with DWARF,
-/// so a machine without objcopy uses the object as it is.
+/// Returns the object without DWARF, which is only needed to generate BTF. The kernel also loads
+/// objects with DWARF, so a machine without objcopy uses the object as it is.
 fn stripped(compiler: &Compiler, built: &Path) -> Result<Vec<u8>> {
     let Some(mut objcopy) = toolchain::objcopy(compiler) else {
         return Ok(fs::read(built)?);

@@ -21,7 +21,8 @@ pub struct Arguments {
     seed: u32,
 }
 
-/// Builds the targets and runs them. Fails at the first input that makes one panic, and keeps that input.
+/// Builds the targets and runs them. Fails at the first input that makes one panic, and keeps that
+/// input.
 pub fn run(arguments: &Arguments) -> Result<()> {
     packages::install(&[Program::new("c++", "g++")])?;
 

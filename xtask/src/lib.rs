@@ -1,5 +1,5 @@
-//! Project commands that do not depend on weave, so that they always build within seconds. Commands that run weave
-//! are in the crate `xtask-lab`.
+//! Project commands that do not depend on weave, so that they always build within seconds. Commands
+//! that run weave are in the crate `xtask-lab`.
 
 #![allow(clippy::missing_errors_doc, reason = "any error just fails the task")]
 

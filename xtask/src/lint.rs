@@ -7,11 +7,12 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::shell::{cargo, compile, output_of, root, run as run_command, target};
-use crate::test::Results;
+use crate::test::CheckResults;
 use crate::toolchain::PINNED_RUSTC;
 use crate::{audit, book, build, setup};
 
-/// Returns the flag for warnings. They are errors only with the pinned compiler, because each later one has new lints.
+/// Returns the flag for warnings. They are errors only with the pinned compiler, because each later
+/// one has new lints.
 fn warnings() -> &'static str {
     let version = output_of("rustc", &["--version"]);
     if version.is_none_or(|text| text.split(' ').nth(1) == Some(PINNED_RUSTC)) {
@@ -21,9 +22,10 @@ fn warnings() -> &'static str {
     "-Wwarnings"
 }
 
-/// Runs all checks, also after one has failed. A strict run fails if it cannot get the tool for one.
-pub fn run(is_strict: bool) -> Results {
-    let mut results = Results::new(is_strict);
+/// Runs all checks, also after one has failed. A strict run fails if it cannot get the tool for
+/// one.
+pub fn run(is_strict: bool) -> CheckResults {
+    let mut results = CheckResults::new(is_strict);
     results.stage("Format", |_| format());
 
     // This shares directories with the build, so it comes first and ends soon.
@@ -63,8 +65,9 @@ fn in_idle_time(mut command: Command) -> Result<()> {
     compile(&mut command)
 }
 
-/// Gives a command the lowest priority. A kernel with autogroups shares time among sessions first, and each daemon is one.
-/// The command therefore gets a session of low priority too. Ctrl-C does not reach that, so it ends with this thread.
+/// Gives a command the lowest priority. A kernel with autogroups shares time among sessions first,
+/// and each daemon is one. The command therefore gets a session of low priority too. Ctrl-C does
+/// not reach that, so it ends with this thread.
 fn lower_priority(command: &mut Command) {
     // SAFETY: between fork and exec only system calls are made, with pointers to constants.
     unsafe {
@@ -98,8 +101,8 @@ fn clippy() -> Command {
     command
 }
 
-/// Lints the BPF programs as code for this machine, because clippy for the BPF target would need the source of
-/// `core`. rust-analyzer checks them in the same way.
+/// Lints the BPF programs as code for this machine, because clippy for the BPF target would need
+/// the source of `core`. rust-analyzer checks them in the same way.
 fn clippy_ebpf() -> Command {
     let mut command = cargo();
     command.args(["clippy", "--quiet", "--all-targets", "--locked"]);
@@ -117,7 +120,8 @@ fn documentation() -> Command {
     command.args(["--locked", "--keep-going"]);
     command.env("RUSTDOCFLAGS", warnings());
 
-    // With the variables that `cargo clippy` sets, Cargo uses its results instead of checking each crate again.
+    // With the variables that `cargo clippy` sets, Cargo uses its results instead of checking each
+    // crate again.
     let driver = Path::new(command.get_program()).with_file_name("clippy-driver");
     if driver.is_file() {
         command.env("RUSTC_WORKSPACE_WRAPPER", driver);

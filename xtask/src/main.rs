@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 use xtask::packages::{self, AssumeYes};
-use xtask::test::{Scope, Tier};
+use xtask::test::{TestScope, Tier};
 use xtask::vm::{self, Arch, Kernel};
 use xtask::{audit, book, build, dist, fuzz, lint, qualify, setup, setup_kubernetes, test};
 
@@ -38,12 +38,14 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Install missing requirements on this machine: system packages, a compiler for BPF, bpf-linker
+    /// Install missing requirements on this machine: system packages, a compiler for BPF,
+    /// bpf-linker
     Setup {
         /// Also install the clients and servers of `bench dns` and `bench docker`
         #[arg(long)]
         bench: bool,
-        /// Also install Kubernetes for the lab, into ~/.cache/weave-kubernetes [default: conda-forge if possible]
+        /// Also install Kubernetes for the lab, into ~/.cache/weave-kubernetes [default:
+        /// conda-forge if possible]
         #[arg(long, value_name = "SOURCE")]
         kubernetes: Option<Option<setup_kubernetes::Source>>,
     },
@@ -51,12 +53,14 @@ enum Task {
     BuildEbpf,
     /// Run the first tier of tests: unit and BPF tests, a few simulations, and the claims of README
     Test {
-        /// Run only this test, test file, crate or group: `a_crash_is_repaired`, `dns`, `weave-ctl`, `container-start`
+        /// Run only this test, test file, crate or group: `a_crash_is_repaired`, `dns`,
+        /// `weave-ctl`, `container-start`
         name: Option<String>,
         /// Run the tests of this tier instead
         #[arg(long, value_enum, default_value_t = Tier::First, conflicts_with_all = ["name", "kernel"])]
         tier: Tier,
-        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group `smoke`, `core-datapaths` or `datapaths`
+        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group
+        /// `smoke`, `core-datapaths` or `datapaths`
         #[arg(long, value_delimiter = ',')]
         kernel: Vec<Kernel>,
         /// Architecture of the virtual machines
@@ -65,7 +69,8 @@ enum Task {
         /// Run the group `smoke`, and write the results into the table in docs/reference/kernels.md
         #[arg(long, requires = "kernel", conflicts_with = "name")]
         table: bool,
-        /// Exit with 0 although tests are reported as flaky: they failed beside others, and passed alone
+        /// Exit with 0 although tests are reported as flaky: they failed beside others, and passed
+        /// alone
         #[arg(long)]
         allow_flaky: bool,
         /// Fail if a program cannot be installed or downloaded, instead of leaving its tests out
@@ -78,7 +83,8 @@ enum Task {
         #[arg(long)]
         strict: bool,
     },
-    /// Run stages of checks: the gate before a merge, the nightly tier, or the long ones before a release
+    /// Run stages of checks: the gate before a merge, the nightly tier, or the long ones before a
+    /// release
     Qualify(qualify::Arguments),
     /// Run a shell command in a virtual machine, or two commands in two connected machines
     #[command(
@@ -95,13 +101,15 @@ enum Task {
         #[arg(required = true, num_args = 1..=2)]
         commands: Vec<String>,
     },
-    /// Build the files of a release into target/dist: archives, packages, images, chart, checksums, install.sh
+    /// Build the files of a release into target/dist: archives, packages, images, chart, checksums,
+    /// install.sh
     Dist(dist::Arguments),
     /// Build the manual into target/book, and check its links
     Book,
     /// Check the licences and versions of all crates, and the workflow of the hosted CI
     Audit {
-        /// Also look all crates up in RustSec's database of security advisories, which needs access to GitHub
+        /// Also look all crates up in RustSec's database of security advisories, which needs access
+        /// to GitHub
         #[arg(long)]
         advisories: bool,
     },
@@ -135,13 +143,13 @@ fn main() -> ExitCode {
             allow_flaky,
             strict,
         } => {
-            let mut results = test::Results::new(strict);
+            let mut results = test::CheckResults::new(strict);
             match name.as_deref() {
                 name if !kernel.is_empty() => {
                     test::kernels::run(&mut results, &kernel, arch, name, table)
                 }
-                Some(name) => test::run(&mut results, Scope::Named(name)),
-                None => test::run(&mut results, Scope::Tier(tier)),
+                Some(name) => test::run(&mut results, TestScope::Named(name)),
+                None => test::run(&mut results, TestScope::Tier(tier)),
             }
             return results.summarize(allow_flaky);
         }
@@ -166,7 +174,7 @@ fn main() -> ExitCode {
 
 /// Installs the requirements, and the optional ones that `--bench` and `--kubernetes` ask for.
 fn set_up(bench: bool, kubernetes: Option<Option<setup_kubernetes::Source>>) -> Result<()> {
-    setup::run(setup::Detail::Full)?;
+    setup::run(setup::SetupVerbosity::Full)?;
     if bench {
         packages::install(&setup::BENCH)?;
     }
@@ -189,12 +197,13 @@ fn in_lab(args: &[OsString]) -> Result<()> {
         "unknown command `{name}`; `cargo xtask help` lists all commands"
     );
 
-    // The parser leaves all arguments after such a command alone, but the build may have to install packages already.
+    // The parser leaves all arguments after such a command alone, but the build may have to install
+    // packages already.
     let yes = args.iter().any(|word| word == "--yes");
     AssumeYes { yes }.apply();
 
     if name == "demo" {
-        setup::run(setup::Detail::Changes)?;
+        setup::run(setup::SetupVerbosity::Changes)?;
     }
 
     let program = build::program("xtask-lab")?;

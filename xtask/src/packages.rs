@@ -1,7 +1,8 @@
 //! System packages that the project's commands need.
 //!
-//! Callers list [`Program`]s, and [`install`] provides the missing ones. With apt it installs their packages, after a
-//! question if there is a terminal. On other systems it fails with the command that installs them there.
+//! Callers list [`Program`]s, and [`install`] provides the missing ones. With apt it installs their
+//! packages, after a question if there is a terminal. On other systems it fails with the command
+//! that installs them there.
 
 mod system;
 
@@ -12,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::shell::{as_root, find, is_root, run, target};
-use system::System;
+use system::LinuxDistribution;
 
 /// Services contained in these packages. They stay disabled, as the user has not asked for them.
 const SERVICES: [(&str, &[&str]); 9] = [
@@ -36,8 +37,8 @@ const SERVICES: [(&str, &[&str]); 9] = [
     ),
 ];
 
-/// Script that runs `apt-get` without questions. It waits for another running apt, and starts no service of a new
-/// package.
+/// Script that runs `apt-get` without questions. It waits for another running apt, and starts no
+/// service of a new package.
 const APT: &str = r#"
 policy=/usr/sbin/policy-rc.d
 if [ ! -e $policy ]; then
@@ -91,21 +92,21 @@ impl<'a> Program<'a> {
 
 /// Error that means that the user has answered "no".
 #[derive(Debug)]
-pub struct Declined(String);
+pub struct InstallationDeclined(String);
 
-impl std::fmt::Display for Declined {
+impl std::fmt::Display for InstallationDeclined {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "nothing was installed; this command needs: {}", self.0)
     }
 }
 
-impl std::error::Error for Declined {}
+impl std::error::Error for InstallationDeclined {}
 
 /// Installs the packages of the programs that are missing.
 ///
 /// # Errors
-/// With [`Declined`] if the user refuses. Also if the system has no apt, or apt fails. It then installs as many
-/// of the packages as it can.
+/// With [`InstallationDeclined`] if the user refuses. Also if the system has no apt, or apt fails.
+/// It then installs as many of the packages as it can.
 pub fn install(programs: &[Program]) -> Result<()> {
     if programs.iter().all(Program::is_installed) {
         return Ok(());
@@ -125,7 +126,7 @@ pub fn install(programs: &[Program]) -> Result<()> {
         return Ok(());
     }
 
-    let system = System::detect();
+    let system = LinuxDistribution::detect();
     let can_be_root = is_root() || find("sudo").is_some();
     if !(system.has_apt() && can_be_root) {
         bail!("{}", system.advice(&missing));
@@ -147,11 +148,12 @@ fn confirm(packages: &[String]) -> Result<()> {
     let terminal = terminal.context("cannot ask at the terminal; --yes skips the question")?;
 
     let is_accepted = ask(packages, terminal, io::stdin().lock())?;
-    ensure!(is_accepted, Declined(packages.join(" ")));
+    ensure!(is_accepted, InstallationDeclined(packages.join(" ")));
     Ok(())
 }
 
-/// Shows the packages, and returns whether the user accepts them. Enter accepts, and the end of the input refuses.
+/// Shows the packages, and returns whether the user accepts them. Enter accepts, and the end of the
+/// input refuses.
 fn ask(packages: &[String], mut output: impl Write, mut input: impl BufRead) -> io::Result<bool> {
     writeln!(
         output,

@@ -1,7 +1,8 @@
-//! `cargo xtask qualify`: runs stages of checks, and prints the result of each. `.ci/run` runs the stages of the gate.
+//! `cargo xtask qualify`: runs stages of checks, and prints the result of each. `.ci/run` runs the
+//! stages of the gate.
 //!
-//! A stage is a list of other `cargo xtask` commands, with its log in `target/qualify`. No result is remembered:
-//! RELEASING.md says which stages a release needs.
+//! A stage is a list of other `cargo xtask` commands, with its log in `target/qualify`. No result
+//! is remembered: RELEASING.md says which stages a release needs.
 
 mod stages;
 
@@ -16,7 +17,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 
 use crate::packages::AssumeYes;
 use crate::shell::{heading, target};
-use stages::{STAGES, Stage};
+use stages::{QualifyStage, STAGES};
 
 /// Options of `cargo xtask qualify`.
 #[derive(clap::Args)]
@@ -75,7 +76,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Returns the stages that have one of these names, or are in a tier with one of them.
-fn select(names: &[String]) -> Result<Vec<&'static Stage>> {
+fn select(names: &[String]) -> Result<Vec<&'static QualifyStage>> {
     for name in names {
         ensure!(
             STAGES.iter().any(|stage| stage.is_selected_by(name)),
@@ -114,7 +115,7 @@ fn print_results(results: &[StageResult]) {
     println!("The logs are in {}", log_directory().display());
 }
 
-fn run_all(stages: &[&Stage]) -> Result<Vec<StageResult>> {
+fn run_all(stages: &[&QualifyStage]) -> Result<Vec<StageResult>> {
     thread::scope(|scope| {
         let mut results = Vec::new();
         let mut background = Vec::new();
@@ -140,7 +141,7 @@ fn run_all(stages: &[&Stage]) -> Result<Vec<StageResult>> {
 }
 
 /// Runs the commands of a stage. Their output goes to the stage's log and to `screen`.
-fn run_stage(stage: &Stage, mut screen: impl io::Write) -> Result<StageResult> {
+fn run_stage(stage: &QualifyStage, mut screen: impl io::Write) -> Result<StageResult> {
     let start = Instant::now();
     let mut log = File::create(log_file(stage))?;
     let mut has_passed = true;
@@ -176,7 +177,7 @@ fn run_stage(stage: &Stage, mut screen: impl io::Write) -> Result<StageResult> {
     })
 }
 
-fn xtask_command(stage: &Stage, arguments: &str) -> Result<Command> {
+fn xtask_command(stage: &QualifyStage, arguments: &str) -> Result<Command> {
     // The path of this process would be stale, because tests build xtask again.
     let program = env::args_os().next().context("this program has no name")?;
 
@@ -196,6 +197,6 @@ fn log_directory() -> PathBuf {
     target().join("qualify")
 }
 
-fn log_file(stage: &Stage) -> PathBuf {
+fn log_file(stage: &QualifyStage) -> PathBuf {
     log_directory().join(format!("{}.log", stage.name))
 }

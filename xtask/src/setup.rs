@@ -1,7 +1,8 @@
 //! `cargo xtask setup`: installs missing requirements.
 //!
-//! These are the system packages that every lab needs, a compiler for BPF, and bpf-linker. Other commands also call this module
-//! to find or install their own tools, such as cargo-nextest and mdBook.
+//! These are the system packages that every lab needs, a compiler for BPF, and bpf-linker. Other
+//! commands also call this module to find or install their own tools, such as cargo-nextest and
+//! mdBook.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, INSTALL_PINNED, PINNE
 
 /// Amount of output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Detail {
+pub enum SetupVerbosity {
     /// Everything, including requirements that are already met.
     Full,
     /// Only changes.
@@ -64,8 +65,8 @@ const DEBIAN_COMPILER: [Program; 2] = [
 ];
 
 /// Installs missing requirements.
-pub fn run(detail: Detail) -> Result<()> {
-    if detail == Detail::Full {
+pub fn run(detail: SetupVerbosity) -> Result<()> {
+    if detail == SetupVerbosity::Full {
         heading("Setup");
         for program in PROGRAMS {
             let state = if program.is_installed() {
@@ -81,7 +82,7 @@ pub fn run(detail: Detail) -> Result<()> {
     let compiler = compiler()?;
     let linker = linker(&compiler)?;
 
-    if detail == Detail::Full {
+    if detail == SetupVerbosity::Full {
         println!(
             "  {:<28} {}, LLVM {}",
             "compiler for BPF", compiler.version, compiler.llvm
@@ -91,10 +92,11 @@ pub fn run(detail: Detail) -> Result<()> {
     Ok(())
 }
 
-/// Installs programs together with the packages that a build needs, so that the user is asked only once.
+/// Installs programs together with the packages that a build needs, so that the user is asked only
+/// once.
 pub fn install_with_build_tools(programs: &[Program]) -> Result<()> {
-    // The helper programs and the release are static, and Fedora has that form of glibc in a package of its own. If the
-    // library is missing, the compiler prints its name without a path.
+    // The helper programs and the release are static, and Fedora has that form of glibc in a
+    // package of its own. If the library is missing, the compiler prints its name without a path.
     let static_glibc = output_of("cc", &["-print-file-name=libc.a"]);
     let static_glibc = Program::new(static_glibc.as_deref().unwrap_or("libc.a"), "libc6-dev");
 
@@ -224,8 +226,9 @@ pub fn rust_program(name: &str, version: &str) -> Result<PathBuf> {
     Ok(prefix.join("bin").join(name))
 }
 
-/// Builds bpf-linker against the compiler's own LLVM library, whichever package contains it. Linking needs one
-/// symbolic link with the development name of the library, but no development package.
+/// Builds bpf-linker against the compiler's own LLVM library, whichever package contains it.
+/// Linking needs one symbolic link with the development name of the library, but no development
+/// package.
 fn install_linker(compiler: &Compiler) -> Result<PathBuf> {
     println!(
         "  building bpf-linker {BPF_LINKER_VERSION} for LLVM {} (about a minute)",

@@ -1,5 +1,5 @@
-//! `cargo xtask setup --kubernetes`: puts the programs of Kubernetes into a cache outside the repository. The link
-//! `target/kubernetes` leads to those that the lab uses.
+//! `cargo xtask setup --kubernetes`: puts the programs of Kubernetes into a cache outside the
+//! repository. The link `target/kubernetes` leads to those that the lab uses.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,7 +16,8 @@ use crate::shell::{find, run as run_command, target};
 pub enum Source {
     /// Kubernetes 1.34 and Helm, installed by micromamba within a minute
     CondaForge,
-    /// Kubernetes 1.20 and its end-to-end tests, built from the source package of Debian 12 in about 15 minutes
+    /// Kubernetes 1.20 and its end-to-end tests, built from the source package of Debian 12 in
+    /// about 15 minutes
     Debian,
 }
 
@@ -35,7 +36,8 @@ const BUILDERS: [Program; 4] = [
     Program::new("make", "make"),
     Program::new("dpkg-source", "dpkg-dev"),
 ];
-/// Packages of conda-forge. Later kubelets refuse the containerd of Debian 12 and cgroups of version 1.
+/// Packages of conda-forge. Later kubelets refuse the containerd of Debian 12 and cgroups of
+/// version 1.
 const PACKAGES: [&str; 5] = [
     "kubernetes-server=1.34",
     "kubernetes-node=1.34",
@@ -44,8 +46,8 @@ const PACKAGES: [&str; 5] = [
     "etcd=3.4",
 ];
 
-/// Installs the programs and selects them for the lab. Without `source`, an earlier selection remains. If there is
-/// none, conda-forge is tried first, then Debian.
+/// Installs the programs and selects them for the lab. Without `source`, an earlier selection
+/// remains. If there is none, conda-forge is tried first, then Debian.
 pub fn run(source: Option<Source>) -> Result<()> {
     packages::install(&NODE_PROGRAMS)?;
 

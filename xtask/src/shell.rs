@@ -26,8 +26,9 @@ pub fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
 
-    // `cargo run` has set these variables for xtask. The build script of `ring` watches them, so each switch between
-    // `cargo build` and `cargo xtask` would rebuild all crates that depend on `ring`.
+    // `cargo run` has set these variables for xtask. The build script of `ring` watches them, so
+    // each switch between `cargo build` and `cargo xtask` would rebuild all crates that depend on
+    // `ring`.
     for (name, _) in env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"]
             .iter()
@@ -40,7 +41,8 @@ pub fn cargo() -> Command {
     command
 }
 
-/// Returns the flags of rustc that make a program independent of the directories in which it is built.
+/// Returns the flags of rustc that make a program independent of the directories in which it is
+/// built.
 pub fn remapped_paths() -> Vec<String> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(env::home_dir()?.join(".cargo")));
@@ -68,7 +70,8 @@ pub fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command of cargo that compiles. Shows the progress, and prints nothing if everything is up to date.
+/// Runs a command of cargo that compiles. Shows the progress, and prints nothing if everything is
+/// up to date.
 pub fn compile(command: &mut Command) -> Result<()> {
     let line = display(command);
     if io::stderr().is_terminal() {
@@ -119,9 +122,9 @@ pub fn output_of(program: impl AsRef<Path>, args: &[&str]) -> Option<String> {
         .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Removes the variables that `cargo run` sets: they name the compiler and libraries of the workspace, which differ
-/// from those of the BPF build. `RUSTUP_TOOLCHAIN` stays: without it, the toolchain file of any dependency would select
-/// the compiler for that dependency.
+/// Removes the variables that `cargo run` sets: they name the compiler and libraries of the
+/// workspace, which differ from those of the BPF build. `RUSTUP_TOOLCHAIN` stays: without it, the
+/// toolchain file of any dependency would select the compiler for that dependency.
 pub fn remove_cargo_env(command: &mut Command) -> &mut Command {
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
@@ -174,8 +177,8 @@ pub fn as_root(program: impl AsRef<Path>) -> Result<Command> {
     Ok(command)
 }
 
-/// Runs this program again through sudo with `args`, and returns true once it has ended successfully. Returns false at
-/// once if this process is root already.
+/// Runs this program again through sudo with `args`, and returns true once it has ended
+/// successfully. Returns false at once if this process is root already.
 pub fn rerun_as_root(args: &[String]) -> Result<bool> {
     if is_root() {
         return Ok(false);

@@ -1,7 +1,7 @@
 //! Finds a compiler that can build for BPF: one whose sysroot has the source of `core`.
 //!
-//! The target has no prebuilt `core`, so the build compiles it too (`-Z build-std`). Compiler and source must have
-//! the same version, or `core` does not compile.
+//! The target has no prebuilt `core`, so the build compiles it too (`-Z build-std`). Compiler and
+//! source must have the same version, or `core` does not compile.
 
 use std::env;
 use std::ops::RangeInclusive;
@@ -12,8 +12,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::shell::{find, output_of, remove_cargo_env, target};
 
-/// Version of the compiler that builds the BPF programs of a release. Verifiers judge the generated code, so the table
-/// in docs/development.md holds for this version only.
+/// Version of the compiler that builds the BPF programs of a release. Verifiers judge the generated
+/// code, so the table in docs/development.md holds for this version only.
 pub const PINNED_RUSTC: &str = "1.95.0";
 /// Version of bpf-linker that `setup` installs.
 pub const BPF_LINKER_VERSION: &str = "0.13.0";
@@ -54,7 +54,8 @@ pub struct Compiler {
 }
 
 impl Compiler {
-    /// Returns `$EBPF_RUSTC` if set, else the pinned compiler, else any usable one of rustup, the `PATH` and Debian.
+    /// Returns `$EBPF_RUSTC` if set, else the pinned compiler, else any usable one of rustup, the
+    /// `PATH` and Debian.
     pub fn find() -> Result<Self> {
         if let Some(wanted) = env::var_os("EBPF_RUSTC") {
             let wanted = Path::new(&wanted);
@@ -110,8 +111,8 @@ impl Compiler {
         })
     }
 
-    /// Returns the directory of the standard library's source, and also its canonical path if symbolic links make that
-    /// differ.
+    /// Returns the directory of the standard library's source, and also its canonical path if
+    /// symbolic links make that differ.
     pub fn source(&self) -> Vec<PathBuf> {
         let path = self.sysroot.join("lib/rustlib/src/rust");
         let real = path.canonicalize().ok().filter(|real| *real != path);
@@ -160,7 +161,8 @@ impl Compiler {
     }
 }
 
-/// Returns the path of a toolchain's compiler. By default, rustup would silently download a toolchain that is missing.
+/// Returns the path of a toolchain's compiler. By default, rustup would silently download a
+/// toolchain that is missing.
 fn installed_rustc(toolchain: &str) -> Option<String> {
     let which = [
         "RUSTUP_AUTO_INSTALL=0",
@@ -197,8 +199,8 @@ pub fn linker_root(llvm: u32) -> PathBuf {
     target().join(format!("tools/bpf-linker-{BPF_LINKER_VERSION}-llvm-{llvm}"))
 }
 
-/// Returns the bpf-linker for this LLVM: `$BPF_LINKER`, or the one that `setup` installed. A linker that does not
-/// start is ignored: an update of the toolchain may have removed its LLVM.
+/// Returns the bpf-linker for this LLVM: `$BPF_LINKER`, or the one that `setup` installed. A linker
+/// that does not start is ignored: an update of the toolchain may have removed its LLVM.
 pub fn linker(llvm: u32) -> Option<PathBuf> {
     let path = env::var_os("BPF_LINKER")
         .map_or_else(|| linker_root(llvm).join("bin/bpf-linker"), PathBuf::from);

@@ -1,7 +1,7 @@
 //! Checks that all sections, files and headings named in the documentation exist.
 //!
-//! A section is named as `wire.md 8.9`, several as `control.md 1.6, 1.7 and 4.2 to 4.8`, a part of one as `control.md
-//! 4.3, "create"`.
+//! A section is named as `wire.md 8.9`, several as `control.md 1.6, 1.7 and 4.2 to 4.8`, a part of
+//! one as `control.md 4.3, "create"`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -125,7 +125,8 @@ fn strip_comment_marker(line: &str) -> &str {
     rest.unwrap_or(line).trim_start()
 }
 
-/// Parses the section numbers that follow the name of a document, and a quoted part of the last one.
+/// Parses the section numbers that follow the name of a document, and a quoted part of the last
+/// one.
 fn parse_references(text: &str) -> (Vec<&str>, Option<&str>) {
     let (mut numbers, mut rest) = (Vec::new(), text);
 
@@ -305,7 +306,8 @@ fn links_lead_somewhere() -> Result<()> {
     Ok(())
 }
 
-/// Returns the first faulty line of each table that Markdown would show as text, or with missing cells.
+/// Returns the first faulty line of each table that Markdown would show as text, or with missing
+/// cells.
 fn broken_tables(text: &str) -> Vec<String> {
     let text = prose(text);
     let lines: Vec<_> = text.lines().map(str::trim).collect();
@@ -436,7 +438,8 @@ fn files_that_are_named_exist() -> Result<()> {
     Ok(())
 }
 
-/// Cargo does not look for files in these directories, so the tests in a forgotten one would never run.
+/// Cargo does not look for files in these directories, so the tests in a forgotten one would never
+/// run.
 #[test]
 fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
     let files = files()?;

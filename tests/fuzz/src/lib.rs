@@ -1,4 +1,5 @@
-//! Fuzz targets: functions that take any bytes and must not panic, each with valid inputs to start from.
+//! Fuzz targets: functions that take any bytes and must not panic, each with valid inputs to start
+//! from.
 
 #![allow(clippy::missing_errors_doc, reason = "any error just fails the test")]
 

@@ -1,5 +1,5 @@
-//! Runs the target `$WEAVE_FUZZ_TARGET` with libFuzzer, and puts its first inputs into `$WEAVE_FUZZ_CORPUS`. Without a
-//! target it prints the names of all.
+//! Runs the target `$WEAVE_FUZZ_TARGET` with libFuzzer, and puts its first inputs into
+//! `$WEAVE_FUZZ_CORPUS`. Without a target it prints the names of all.
 #![no_main]
 #![allow(clippy::unwrap_used)]
 
@@ -26,8 +26,8 @@ static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
 
 libfuzzer_sys::fuzz_target!(init: { LazyLock::force(&TARGET); }, |data: &[u8]| TARGET(data));
 
-/// Replaces the C library's source of randomness. The keys of hash maps would otherwise change the coverage, and with
-/// it the inputs that a seed leads to.
+/// Replaces the C library's source of randomness. The keys of hash maps would otherwise change the
+/// coverage, and with it the inputs that a seed leads to.
 ///
 /// # Safety
 /// `buffer` must be writable for `length` bytes.

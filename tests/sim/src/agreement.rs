@@ -57,8 +57,8 @@ impl World<Daemon> {
         Ok(())
     }
 
-    /// Checks that the forwarding tables of a converged mesh lead to all peers, on the fast path wherever both ends of
-    /// the first hop have it.
+    /// Checks that the forwarding tables of a converged mesh lead to all peers, on the fast path
+    /// wherever both ends of the first hop have it.
     pub(crate) fn paths_are_best(&self) -> Result<(), String> {
         let up = self.running_nodes();
         for &from in &up {
@@ -116,7 +116,8 @@ impl World<Daemon> {
         answers.iter().any(|answer| answer.reachable)
     }
 
-    /// Checks that all DNS servers have the acknowledged names, and agree with the owner on the others.
+    /// Checks that all DNS servers have the acknowledged names, and agree with the owner on the
+    /// others.
     pub(crate) fn names_agree(&self) -> Result<(), String> {
         self.names_agree_at(&self.running_nodes())
     }
@@ -142,7 +143,8 @@ impl World<Daemon> {
         hosts
     }
 
-    /// Returns whether the kernel of a host enforces this edition of a document, or none for `None`.
+    /// Returns whether the kernel of a host enforces this edition of a document, or none for
+    /// `None`.
     #[must_use]
     pub fn enforces(&self, node: usize, name: &str, edition: Option<u16>) -> bool {
         let mut documents = self.nodes[node]
@@ -154,8 +156,8 @@ impl World<Daemon> {
         found.map(|found| &**found) == edition.map(|edition| document(name, edition)).as_ref()
     }
 
-    /// Checks that all kernels enforce the same documents, among them the acknowledged ones, and know exactly the
-    /// containers that exist.
+    /// Checks that all kernels enforce the same documents, among them the acknowledged ones, and
+    /// know exactly the containers that exist.
     pub(crate) fn policies_agree(&self) -> Result<(), String> {
         let hosts = self.policy_hosts();
         let Some(&first) = hosts.first() else {

@@ -1,11 +1,12 @@
-//! Process that consists of a mesh and its channels only, for tests of the mesh and of the insides of one channel.
+//! Process that consists of a mesh and its channels only, for tests of the mesh and of the insides
+//! of one channel.
 
 use std::time::Duration;
 
 use rand::RngExt;
 use weave_mesh::channel::{ChannelContext, Channels, FEATURE_IMPLEMENTATION};
-use weave_mesh::core::{CompletedHandshake, Config, Input, Mesh, Output};
-use weave_mesh::handshake::Features;
+use weave_mesh::core::{CompletedHandshake, Config, Mesh, MeshInput, MeshOutput};
+use weave_mesh::handshake::PeerFeatures;
 use weave_mesh::{ConnId, reconcile};
 use weave_types::name::{PeerName, ShortId};
 
@@ -34,7 +35,7 @@ pub struct BareMesh<A> {
 pub type MeshWorld<A> = World<BareMesh<A>>;
 
 /// Event of a bare mesh.
-pub enum Event {
+pub enum BareMeshEvent {
     /// The application's interval has passed.
     Tick,
     /// An overlay would have worked on the connection by now.
@@ -42,7 +43,7 @@ pub enum Event {
 }
 
 impl<A: Application> Process for BareMesh<A> {
-    type Event = Event;
+    type Event = BareMeshEvent;
     type Ledger = ();
 
     fn mesh(&self) -> &Mesh {
@@ -53,14 +54,14 @@ impl<A: Application> Process for BareMesh<A> {
         self.mesh.broadcast_hops(origin)
     }
 
-    fn features(&self) -> Features {
+    fn features(&self) -> PeerFeatures {
         let own = self.mesh.own().unwrap();
         let extra = [
             (reconcile::FEATURE, reconcile::FEATURE_VALUE),
             (FEATURE_IMPLEMENTATION, "weave-ctl"),
         ];
 
-        Features {
+        PeerFeatures {
             name: own.name,
             nickname: own.nickname.clone(),
             uid: own.uid,
@@ -75,10 +76,10 @@ impl<A: Application> Process for BareMesh<A> {
     }
 
     fn on_connected(world: &mut World<Self>, node: usize, handshake: CompletedHandshake) {
-        world.input(node, Input::HandshakeDone(Box::new(handshake)));
+        world.input(node, MeshInput::HandshakeDone(Box::new(handshake)));
     }
 
-    fn on_input(world: &mut World<Self>, node: usize, input: Input) {
+    fn on_input(world: &mut World<Self>, node: usize, input: MeshInput) {
         let unix_time = world.unix_time(node);
         let Self { mesh, app } = &mut world.nodes[node].process;
         let outputs = mesh.handle(world.now, unix_time, input, app);
@@ -90,25 +91,26 @@ impl<A: Application> Process for BareMesh<A> {
     }
 
     fn on_timer(world: &mut World<Self>, node: usize) {
-        world.input(node, Input::Tick);
+        world.input(node, MeshInput::Tick);
     }
 
-    fn on_event(world: &mut World<Self>, node: usize, event: Event) {
+    fn on_event(world: &mut World<Self>, node: usize, event: BareMeshEvent) {
         match event {
-            Event::Tick => {
+            BareMeshEvent::Tick => {
                 world.act(node, A::on_tick);
-                world.post(node, A::TICK_INTERVAL.unwrap(), Event::Tick);
+                world.post(node, A::TICK_INTERVAL.unwrap(), BareMeshEvent::Tick);
             }
-            Event::Established(conn) if world.hosts_of(conn).is_some() => {
-                world.input(node, Input::Established { conn });
+            BareMeshEvent::Established(conn) if world.hosts_of(conn).is_some() => {
+                world.input(node, MeshInput::Established { conn });
             }
-            Event::Established(_) => {}
+            BareMeshEvent::Established(_) => {}
         }
     }
 }
 
 impl<A: Application> MeshWorld<A> {
-    /// Creates the network with running peers that have no connections. `app` creates the application of each peer.
+    /// Creates the network with running peers that have no connections. `app` creates the
+    /// application of each peer.
     pub fn new(settings: Settings, mut app: impl FnMut(usize) -> A) -> Self {
         let mut world = Self::empty(settings);
         for node in 0..world.settings.peers {
@@ -147,7 +149,7 @@ impl<A: Application> MeshWorld<A> {
         self.mark_started(node);
         if let Some(every) = A::TICK_INTERVAL {
             let first = self.rng.random_range(0..every.as_millis() as u64);
-            self.post(node, Duration::from_millis(first), Event::Tick);
+            self.post(node, Duration::from_millis(first), BareMeshEvent::Tick);
         }
 
         self.carry_out(node, Vec::new());
@@ -174,37 +176,37 @@ impl<A: Application> MeshWorld<A> {
         result
     }
 
-    fn carry_out(&mut self, node: usize, outputs: Vec<Output>) {
+    fn carry_out(&mut self, node: usize, outputs: Vec<MeshOutput>) {
         for output in outputs {
             match output {
-                Output::Dial { target } => self.dial(node, Protocol::Tcp, target),
-                Output::Added { conn, .. } => {
+                MeshOutput::Dial { target } => self.dial(node, Protocol::Tcp, target),
+                MeshOutput::Added { conn, .. } => {
                     for (side, host) in self.start_reading(conn).into_iter().flatten().enumerate() {
                         let wait = Duration::from_millis(self.rng.random_range(1..700));
                         self.post(
                             host,
                             wait,
-                            Event::Established(conn_id(end_of(conn).0, side)),
+                            BareMeshEvent::Established(conn_id(end_of(conn).0, side)),
                         );
                     }
                 }
-                Output::Close { conn, reason } => {
+                MeshOutput::Close { conn, reason } => {
                     self.count_closed(&reason);
                     self.close(conn);
                 }
-                Output::Ready { conn } => self.write_next(node, conn),
-                Output::PeerRemoved(_)
-                | Output::Removed { .. }
-                | Output::OverlayControlReceived { .. }
-                | Output::RoutesChanged
-                | Output::WantedChanged
-                | Output::ShortIdsChanged
-                | Output::SendAndClose { .. }
-                | Output::DialUdp { .. }
-                | Output::OpenUdp { .. }
-                | Output::Resolve { .. }
-                | Output::NameTaken(_)
-                | Output::OwnShortIdChanged(_) => {}
+                MeshOutput::Ready { conn } => self.write_next(node, conn),
+                MeshOutput::PeerRemoved(_)
+                | MeshOutput::Removed { .. }
+                | MeshOutput::OverlayControlReceived { .. }
+                | MeshOutput::RoutesChanged
+                | MeshOutput::WantedChanged
+                | MeshOutput::ShortIdsChanged
+                | MeshOutput::SendAndClose { .. }
+                | MeshOutput::DialUdp { .. }
+                | MeshOutput::OpenUdp { .. }
+                | MeshOutput::Resolve { .. }
+                | MeshOutput::NameTaken(_)
+                | MeshOutput::OwnShortIdChanged(_) => {}
             }
         }
 

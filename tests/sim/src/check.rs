@@ -10,7 +10,8 @@ use super::{Process, World, name};
 const BROADCAST_TREES: usize = 12;
 
 impl<P: Process> World<P> {
-    /// Checks that all running peers agree on the topology, and that unicast and broadcast messages find their targets.
+    /// Checks that all running peers agree on the topology, and that unicast and broadcast messages
+    /// find their targets.
     ///
     /// # Errors
     /// Describes the first difference in topology, duplicate short ID or wrong route.
@@ -58,7 +59,8 @@ impl<P: Process> World<P> {
             for &there in group {
                 let own = self.nodes[there].mesh().own().unwrap();
                 let mut seen = self.nodes[here].mesh().peer(own.name).unwrap().clone();
-                // Weave Net does not pass on a peer's addresses, its limit, or which connections are on demand.
+                // Weave Net does not pass on a peer's addresses, its limit, or which connections
+                // are on demand.
                 if has_weave_net {
                     seen.addresses.clone_from(&own.addresses);
                     seen.full_mesh_limit = own.full_mesh_limit;

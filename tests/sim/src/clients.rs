@@ -6,10 +6,11 @@ use rand::seq::IteratorRandom;
 use super::ClientRequest;
 use super::cluster::Cluster;
 
-/// Maximum number of requests without an answer at each peer, beyond which clients only release addresses.
+/// Maximum number of requests without an answer at each peer, beyond which clients only release
+/// addresses.
 const MAX_REQUESTS: usize = 6;
-/// Number of client IDs at an ordinary peer (index 0), and at every eighth peer (index 1), which thus needs more
-/// addresses than its share.
+/// Number of client IDs at an ordinary peer (index 0), and at every eighth peer (index 1), which
+/// thus needs more addresses than its share.
 const CLIENT_IDS: [usize; 2] = [6, 40];
 /// Number of DNS names of each peer.
 const NAMES: usize = 2;
@@ -81,8 +82,8 @@ impl Cluster {
         }
     }
 
-    /// Applies a document that is never deleted. Without one, a host that crashes between enforcing and saving the only
-    /// document would keep those rules, and wait for an operator.
+    /// Applies a document that is never deleted. Without one, a host that crashes between enforcing
+    /// and saving the only document would keep those rules, and wait for an operator.
     pub(crate) fn apply_lasting_document(&mut self) {
         if let Some(node) = self.world.policy_hosts().first() {
             self.world.send_request(

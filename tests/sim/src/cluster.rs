@@ -9,8 +9,8 @@ use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 
 use super::options::Options;
-use super::statistics::{Phase, RunStatistics, resident_memory};
-use super::{Daemon, Faults, Launch, Settings, Traffic, World, name};
+use super::statistics::{PhaseStatistics, RunStatistics, resident_memory};
+use super::{Daemon, Faults, LaunchOptions, Settings, Traffic, World, name};
 
 /// Number of addresses for each peer, which is enough for all IDs and claims.
 const ADDRESSES_PER_PEER: usize = 32;
@@ -18,15 +18,16 @@ const ADDRESSES_PER_PEER: usize = 32;
 const MAX_VOTERS: usize = 7;
 /// Time between two actions of clients.
 const STEP: Duration = Duration::from_millis(200);
-/// Time limit in seconds for reaching agreement. After a partition, the next connection attempt may take up to nine
-/// minutes.
+/// Time limit in seconds for reaching agreement. After a partition, the next connection attempt may
+/// take up to nine minutes.
 const AGREEMENT_LIMIT: u64 = 1200;
 
 /// Simulated cluster.
 pub struct Cluster {
     /// Simulated network and peers.
     pub world: World<Daemon>,
-    /// Number of peers that create the first address ring or vote on it. They have the lowest indexes.
+    /// Number of peers that create the first address ring or vote on it. They have the lowest
+    /// indexes.
     pub voters: usize,
     /// Peers that each peer dials at launch.
     pub targets: Vec<Vec<usize>>,
@@ -36,7 +37,7 @@ pub struct Cluster {
     /// Address range of the cluster.
     pub allocation_range: Cidr,
     started: Instant,
-    phases: Vec<Phase>,
+    phases: Vec<PhaseStatistics>,
     before: (Duration, Traffic),
 }
 
@@ -54,7 +55,7 @@ impl Cluster {
         let voters = peers.min(MAX_VOTERS);
         let seeded = options.seed.is_multiple_of(3);
         let names: Vec<PeerName> = (0..voters).map(name).collect();
-        let launch = |node: usize| Launch {
+        let launch = |node: usize| LaunchOptions {
             range: allocation_range,
             init: match node {
                 _ if seeded => InitMode::Seed(names.clone()),
@@ -107,7 +108,8 @@ impl Cluster {
         }
     }
 
-    /// Switches fault injection on or off: lost, duplicated and delayed gossip messages, and failures to enforce policy.
+    /// Switches fault injection on or off: lost, duplicated and delayed gossip messages, and
+    /// failures to enforce policy.
     pub(crate) fn set_faults(&mut self, on: bool) {
         self.world.faults = if on {
             Faults {
@@ -155,8 +157,8 @@ impl Cluster {
         }
     }
 
-    /// Ends a phase: waits without faults and clients until all peers agree, and checks the result. The statistics
-    /// cover the time since the previous phase.
+    /// Ends a phase: waits without faults and clients until all peers agree, and checks the result.
+    /// The statistics cover the time since the previous phase.
     pub(crate) fn wait_agreement(&mut self, what: &'static str) {
         self.set_faults(false);
         let agreed_after = self.world.run_until(what, AGREEMENT_LIMIT, |world| {
@@ -186,7 +188,7 @@ impl Cluster {
     /// Ends a phase without checks.
     pub(crate) fn end_phase(&mut self, what: &'static str, agreed_after: Duration) {
         let (since, traffic) = std::mem::take(&mut self.before);
-        self.phases.push(Phase {
+        self.phases.push(PhaseStatistics {
             what,
             agreed_after,
             time: self.world.now - since,
@@ -195,8 +197,8 @@ impl Cluster {
         self.before = (self.world.now, self.world.traffic.clone());
     }
 
-    /// Checks that no table has grown more than the number of peers explains, and that no connection was closed for an
-    /// unexpected reason.
+    /// Checks that no table has grown more than the number of peers explains, and that no
+    /// connection was closed for an unexpected reason.
     fn check_sizes(&self) -> Result<(), String> {
         let peers = self.world.nodes.len();
         let granted = self.world.ledger.granted as usize;

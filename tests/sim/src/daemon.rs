@@ -1,7 +1,9 @@
-//! Simulated daemon: drives a real [`Node`], and carries out its outputs on the simulated network, disk and kernel.
+//! Simulated daemon: drives a real [`Node`], and carries out its outputs on the simulated network,
+//! disk and kernel.
 //!
-//! `Daemon` holds the state of one host: the memory of its latest process, and the disk, kernel and containers that
-//! outlive the process. The submodules simulate these parts, and the requests of clients.
+//! `Daemon` holds the state of one host: the memory of its latest process, and the disk, kernel and
+//! containers that outlive the process. The submodules simulate these parts, and the requests of
+//! clients.
 
 mod containers;
 mod data_path;
@@ -17,27 +19,27 @@ use rand::RngExt;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::mode::InitMode;
 use weave_membership::nodes::{self, NodeIdentity};
-use weave_membership::passwords::{Passwords, Proofs};
+use weave_membership::passwords::{PasswordProofs, Passwords};
 use weave_membership::roster::{Applicant, Fingerprint, Hex, PublicKey};
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake, Mesh};
 use weave_mesh::crypto::{Password, SessionKey};
-use weave_mesh::handshake::{Dialect, Features};
-use weave_mesh::message::Message;
+use weave_mesh::handshake::{Dialect, PeerFeatures};
+use weave_mesh::message::MeshMessage;
 use weave_names::zone::SharedZone;
 use weave_node::{
-    AddressConfig, Config, ConnectionCommand, Handshake, HandshakeConfig, HostKey, Input, Node,
-    Output, Saved, Targets, Time, policy,
+    AddressConfig, Config, ConnectionCommand, HandshakeConfig, HostKey, Node, NodeHandshake,
+    NodeInput, NodeOutput, PeersToDial, SavedNodeState, Time, policy,
 };
 use weave_paths::mtu::Mtu;
-use weave_paths::sleeve::headers::Headers;
+use weave_paths::sleeve::headers::SleeveHeaders;
 use weave_types::address::Cidr;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
 pub(crate) use containers::{Containers, document};
 pub(crate) use data_path::DataPath;
-pub use data_path::{Echo, Path};
+pub use data_path::{Echo, FramePath};
 use disk::Disk;
 pub use disk::{Backup, DiskHealth};
 
@@ -48,14 +50,16 @@ use super::{Ledger, PORT, Process, Protocol, Settings, World, log, name};
 
 /// Domain of WeaveDNS.
 pub(crate) const DOMAIN: &str = "weave.local.";
-/// Maximum time from an input to the flush that follows it, in microseconds. Further inputs arrive meanwhile.
+/// Maximum time from an input to the flush that follows it, in microseconds. Further inputs arrive
+/// meanwhile.
 const MAX_TURN: u64 = 3000;
-/// Maximum number of flushes in a row, without an input, after which the node's deadline has passed already.
+/// Maximum number of flushes in a row, without an input, after which the node's deadline has passed
+/// already.
 const MAX_SPINS: u32 = 2;
 
 /// Options with which a simulated daemon is launched.
 #[derive(Debug, Clone)]
-pub struct Launch {
+pub struct LaunchOptions {
     /// Address range of the cluster.
     pub range: Cidr,
     /// Method by which the first address ring is created.
@@ -77,28 +81,31 @@ pub enum Stall {
 
 /// Daemon of a simulated host, with the parts of the host that outlive it.
 pub struct Daemon {
-    pub(crate) launch: Launch,
-    /// Default subnet at the next launch. It is the whole range at first, which leaves no pool for named networks.
+    pub(crate) launch: LaunchOptions,
+    /// Default subnet at the next launch. It is the whole range at first, which leaves no pool for
+    /// named networks.
     pub default_subnet: Cidr,
     /// Age at which the next process renews keys.
     pub rekey_after: Duration,
     /// Whether the next process runs on a Kubernetes node.
     pub is_node: bool,
     /// State of the latest process; `None` before the first launch.
-    memory: Option<Memory>,
+    memory: Option<ProcessMemory>,
     disk: Disk,
     pub(crate) data_path: DataPath,
     pub(crate) containers: Containers,
-    /// Addresses that each host may use according to this host's kernel; `None` if nothing is checked.
+    /// Addresses that each host may use according to this host's kernel; `None` if nothing is
+    /// checked.
     pub allowed: Option<Arc<AllowedAddresses>>,
     /// `None` on an honest host.
     pub(crate) tap: Option<Tap>,
-    /// Encoded features of this host, and then each message that it sends; `None` unless a test records them.
+    /// Encoded features of this host, and then each message that it sends; `None` unless a test
+    /// records them.
     pub transcript: Option<Vec<Vec<u8>>>,
 }
 
 /// State that ends with a process.
-struct Memory {
+struct ProcessMemory {
     node: Node,
     handshake_config: Option<Box<HandshakeConfig>>,
     zone: SharedZone,
@@ -109,21 +116,21 @@ struct Memory {
     is_stopping: bool,
     stall: Option<Stall>,
     /// Inputs that wait for the end of the stall.
-    backlog: Vec<Input>,
+    backlog: Vec<NodeInput>,
 }
 
 /// Event of a simulated daemon.
-pub enum Event {
+pub enum DaemonEvent {
     /// An input for the node is ready.
-    Input(Input),
+    Input(NodeInput),
     /// The oldest save has taken its time.
     Saved,
     /// The search for attached containers has ended.
     FoundAttached,
     /// The kernel has dealt with a snapshot of network policy.
-    Enforced(policy::Snapshot),
+    Enforced(policy::PolicySnapshot),
     /// Something happens in the data path.
-    DataPath(data_path::Event),
+    DataPath(data_path::DataPathEvent),
 }
 
 impl Daemon {
@@ -166,11 +173,11 @@ impl Daemon {
         self.memory().stall == Some(Stall::Paused)
     }
 
-    fn memory(&self) -> &Memory {
+    fn memory(&self) -> &ProcessMemory {
         self.memory.as_ref().expect("the host has been launched")
     }
 
-    fn memory_mut(&mut self) -> &mut Memory {
+    fn memory_mut(&mut self) -> &mut ProcessMemory {
         self.memory.as_mut().expect("the host has been launched")
     }
 
@@ -183,7 +190,7 @@ impl Daemon {
 }
 
 impl Process for Daemon {
-    type Event = Event;
+    type Event = DaemonEvent;
     type Ledger = Ledger;
 
     fn mesh(&self) -> &Mesh {
@@ -194,7 +201,7 @@ impl Process for Daemon {
         self.data_path.flood_hops(origin)
     }
 
-    fn features(&self) -> Features {
+    fn features(&self) -> PeerFeatures {
         self.handshake_config().features.clone()
     }
 
@@ -220,7 +227,7 @@ impl Process for Daemon {
         if let Some(((session, passwords), key)) = proofs.zip(node_key)
             && mesh.features.dialect() == Dialect::Weave
         {
-            let theirs = Proofs::new(session, !mesh.outbound, &passwords.current);
+            let theirs = PasswordProofs::new(session, !mesh.outbound, &passwords.current);
             mesh.features
                 .extra
                 .insert(nodes::FEATURE.to_owned(), theirs.prove_key(key));
@@ -233,9 +240,10 @@ impl Process for Daemon {
             world.underlay.source(node, mesh.remote.ip())
         };
 
-        let handshake = Handshake {
-            proofs: proofs
-                .map(|(key, passwords)| Proofs::new(key, mesh.outbound, &passwords.current)),
+        let handshake = NodeHandshake {
+            proofs: proofs.map(|(key, passwords)| {
+                PasswordProofs::new(key, mesh.outbound, &passwords.current)
+            }),
             key: key_holder.map(|theirs| {
                 (
                     theirs.key.public(),
@@ -247,47 +255,47 @@ impl Process for Daemon {
             session,
             is_trusted: false,
         };
-        world.tell(node, Input::Connected(Box::new(handshake)));
+        world.tell(node, NodeInput::Connected(Box::new(handshake)));
     }
 
-    fn on_input(world: &mut World<Self>, node: usize, input: mesh::Input) {
-        if let mesh::Input::Received { conn, message } = &input
+    fn on_input(world: &mut World<Self>, node: usize, input: mesh::MeshInput) {
+        if let mesh::MeshInput::Received { conn, message } = &input
             && world.withholds(node, *conn, message)
         {
             return;
         }
 
-        world.tell(node, Input::Mesh(input));
+        world.tell(node, NodeInput::Mesh(input));
     }
 
     fn on_written(world: &mut World<Self>, node: usize, conn: ConnId) {
-        world.tell(node, Input::Sent(conn));
+        world.tell(node, NodeInput::Sent(conn));
     }
 
     fn on_timer(world: &mut World<Self>, node: usize) {
         world.flush(node);
     }
 
-    fn on_event(world: &mut World<Self>, node: usize, event: Event) {
+    fn on_event(world: &mut World<Self>, node: usize, event: DaemonEvent) {
         match event {
-            Event::Input(input) => world.tell(node, input),
-            Event::Saved => world.finish_save(node),
-            Event::FoundAttached => {
+            DaemonEvent::Input(input) => world.tell(node, input),
+            DaemonEvent::Saved => world.finish_save(node),
+            DaemonEvent::FoundAttached => {
                 let host = &world.nodes[node];
                 world.tell(
                     node,
-                    Input::Attached(host.containers.attached(host.launch.range)),
+                    NodeInput::Attached(host.containers.attached(host.launch.range)),
                 );
             }
-            Event::Enforced(snapshot) => world.finish_enforcing(node, snapshot),
-            Event::DataPath(event) => world.on_data_path(node, event),
+            DaemonEvent::Enforced(snapshot) => world.finish_enforcing(node, snapshot),
+            DaemonEvent::DataPath(event) => world.on_data_path(node, event),
         }
     }
 }
 
 impl World<Daemon> {
     /// Creates a network of hosts with empty disks, whose daemons have not been launched.
-    pub fn with_daemons(settings: Settings, launch: impl Fn(usize) -> Launch) -> Self {
+    pub fn with_daemons(settings: Settings, launch: impl Fn(usize) -> LaunchOptions) -> Self {
         log::listen();
         let mut world = Self::empty(settings);
 
@@ -318,7 +326,7 @@ impl World<Daemon> {
         let saved = self.open_disk(node);
         let config = self.config(node, to, &saved);
         let created = Node::new(self.time(node), config, saved);
-        self.nodes[node].memory = Some(Memory {
+        self.nodes[node].memory = Some(ProcessMemory {
             node: created
                 .unwrap_or_else(|error| self.fail(&format!("peer {node} cannot start: {error}"))),
             handshake_config: None,
@@ -335,13 +343,13 @@ impl World<Daemon> {
         self.start_containers(node);
         self.tell(
             node,
-            Input::HostAddresses(self.underlay.addresses(node).into_iter().collect()),
+            NodeInput::HostAddresses(self.underlay.addresses(node).into_iter().collect()),
         );
 
         self.flush(node);
     }
 
-    fn config(&mut self, node: usize, to: &[usize], saved: &Saved) -> Config {
+    fn config(&mut self, node: usize, to: &[usize], saved: &SavedNodeState) -> Config {
         let seed: u64 = self.rng.random();
         let host = &self.nodes[node];
         let credentials = host.saved_credentials();
@@ -355,9 +363,9 @@ impl World<Daemon> {
             discovery: self.settings.discovery,
             conn_limit: self.settings.conn_limit,
             full_mesh_limit: self.full_mesh_limit,
-            targets: Targets {
+            targets: PeersToDial {
                 known: self.underlay.targets(node, to),
-                ..Targets::default()
+                ..PeersToDial::default()
             },
             host_key: match credentials {
                 Some(credentials) => HostKey::Saved(credentials),
@@ -401,7 +409,7 @@ impl World<Daemon> {
                 trusted_subnets: Default::default(),
                 mtu: Mtu::auto(
                     Some((INTERFACE_MTU.into(), "eth0")),
-                    Headers {
+                    SleeveHeaders {
                         ipv6: false,
                         sealed,
                     },
@@ -419,7 +427,7 @@ impl World<Daemon> {
         self.nodes[node].memory_mut().is_stopping = true;
         self.tell(
             node,
-            Input::Stop {
+            NodeInput::Stop {
                 will_restart: false,
             },
         );
@@ -430,7 +438,8 @@ impl World<Daemon> {
         self.nodes[node].memory_mut().stall = Some(stall);
     }
 
-    /// Ends a stall. The expired timers come before the inputs that have waited, which is the harder order.
+    /// Ends a stall. The expired timers come before the inputs that have waited, which is the
+    /// harder order.
     pub fn resume(&mut self, node: usize) {
         self.nodes[node].memory_mut().stall = None;
         self.flush(node);
@@ -460,7 +469,7 @@ impl World<Daemon> {
 
     /// Asks an admin to admit a host that has proved to know a token.
     pub(crate) fn apply(&mut self, admin: usize, applicant: (PublicKey, Fingerprint, Applicant)) {
-        self.tell(admin, Input::Applicant(ConnId(u64::MAX), applicant));
+        self.tell(admin, NodeInput::Applicant(ConnId(u64::MAX), applicant));
     }
 
     fn time(&self, node: usize) -> Time {
@@ -478,7 +487,7 @@ impl World<Daemon> {
     }
 
     /// Passes an input to a node, which is flushed soon.
-    fn tell(&mut self, node: usize, input: Input) {
+    fn tell(&mut self, node: usize, input: NodeInput) {
         let time = self.time(node);
         let memory = self.nodes[node].memory_mut();
         if memory.stall.is_some() {
@@ -544,9 +553,9 @@ impl World<Daemon> {
     }
 
     /// Carries out an output. Its results reach the node as later events.
-    fn carry_out(&mut self, node: usize, output: Output) {
+    fn carry_out(&mut self, node: usize, output: NodeOutput) {
         match output {
-            Output::Connection(command) => match command {
+            NodeOutput::Connection(command) => match command {
                 ConnectionCommand::Dial { target, .. } => self.dial(node, Protocol::Tcp, target),
                 ConnectionCommand::DialUdp { target } => self.dial(node, Protocol::Udp, target),
                 ConnectionCommand::OpenUdp { target } => self.open_udp(node, target),
@@ -555,7 +564,7 @@ impl World<Daemon> {
                     let message = self.nodes[node]
                         .tap
                         .as_ref()
-                        .and_then(|_| Message::decode(&body).ok()?);
+                        .and_then(|_| MeshMessage::decode(&body).ok()?);
                     if message.is_some_and(|message| self.withholds(node, conn, &message)) {
                         // The receiver ignores an empty message.
                         body.clear();
@@ -576,23 +585,23 @@ impl World<Daemon> {
                 | ConnectionCommand::Proven(_)
                 | ConnectionCommand::KnownPeers(_) => {}
             },
-            Output::Path(command) => self.command_data_path(node, command),
-            Output::Policy(command) => self.command_policy(node, command),
-            Output::Zone(update) => update.apply(&mut self.nodes[node].zone().write()),
-            Output::Networks(networks) => self.nodes[node].zone().write().networks = networks,
-            Output::Save(save) => self.start_save(node, save),
-            Output::Answer(id, result) => self.on_answer(node, id, result),
-            Output::FindAttached => {
+            NodeOutput::Path(command) => self.command_data_path(node, command),
+            NodeOutput::Policy(command) => self.command_policy(node, command),
+            NodeOutput::Zone(update) => update.apply(&mut self.nodes[node].zone().write()),
+            NodeOutput::Networks(networks) => self.nodes[node].zone().write().networks = networks,
+            NodeOutput::Save(save) => self.start_save(node, save),
+            NodeOutput::Answer(id, result) => self.on_answer(node, id, result),
+            NodeOutput::FindAttached => {
                 let delay = self.delay(20_000);
-                self.post(node, delay, Event::FoundAttached);
+                self.post(node, delay, DaemonEvent::FoundAttached);
             }
-            Output::AllowedAddresses(allowed) => self.nodes[node].allowed = allowed,
-            Output::AddressUse(allowed) => self.nodes[node].containers.allowed = Some(allowed),
-            Output::OwnRanges(_)
-            | Output::GivenPeers(_)
-            | Output::Multicast(_)
-            | Output::Unicast(..) => {}
-            Output::Renamed => self.fail(&format!(
+            NodeOutput::AllowedAddresses(allowed) => self.nodes[node].allowed = allowed,
+            NodeOutput::AddressUse(allowed) => self.nodes[node].containers.allowed = Some(allowed),
+            NodeOutput::OwnRanges(_)
+            | NodeOutput::GivenPeers(_)
+            | NodeOutput::Multicast(_)
+            | NodeOutput::Unicast(..) => {}
+            NodeOutput::Renamed => self.fail(&format!(
                 "{} gives up its name, which no other peer has",
                 name(node)
             )),

@@ -2,12 +2,12 @@
 
 use weave_ipam::mode::InitMode;
 use weave_membership::roster::{
-    Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement,
+    Applicant, Credentials, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose,
 };
 use weave_node::{AddressUse, TrustRequest};
 use weave_types::address::Address;
 
-use crate::{ClientRequest, Daemon, Launch, Settings, World, name};
+use crate::{ClientRequest, Daemon, LaunchOptions, Settings, World, name};
 
 /// Number of permanent hosts. The first is the admin.
 pub const PERMANENT: usize = 3;
@@ -72,7 +72,8 @@ impl World<Daemon> {
         world
     }
 
-    /// Launches the permanent hosts of a cluster with host keys, each with a container. The first is the admin.
+    /// Launches the permanent hosts of a cluster with host keys, each with a container. The first
+    /// is the admin.
     #[must_use]
     pub fn with_members(
         seed: u64,
@@ -86,7 +87,7 @@ impl World<Daemon> {
             conn_limit: 0,
             same_short_id: false,
         };
-        let mut world = Self::with_daemons(settings, |_| Launch {
+        let mut world = Self::with_daemons(settings, |_| LaunchOptions {
             range: "10.32.0.0/12".parse().unwrap(),
             init: InitMode::Consensus(None),
             has_password: false,
@@ -102,8 +103,8 @@ impl World<Daemon> {
         let admissions: Vec<_> = (1..permanent)
             .map(|node| {
                 key(0).sign(
-                    Purpose::Roster,
-                    &Statement::admit_member(key(node).public(), applicant(node)),
+                    SignaturePurpose::Roster,
+                    &RosterStatement::admit_member(key(node).public(), applicant(node)),
                 )
             })
             .collect();
@@ -186,7 +187,8 @@ impl World<Daemon> {
         }
     }
 
-    /// Lets an ephemeral host join and run a container with a name. Every third one leaves, and the others vanish.
+    /// Lets an ephemeral host join and run a container with a name. Every third one leaves, and the
+    /// others vanish.
     fn come_and_go(&mut self, node: usize) {
         self.join_ephemeral(node);
         self.start_container(node, "job");

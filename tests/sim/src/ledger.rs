@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_ipam::ring::Entry;
+use weave_ipam::ring::AddressRingEntry;
 use weave_node::RequestId;
 use weave_types::Now;
 use weave_types::address::{Address, Cidr};
@@ -18,7 +18,7 @@ pub enum ClientRequest {
     /// Allocate an address of this subnet for this ID. It may be refused.
     AllocateIn(String, Cidr),
     /// Execute this request about a named network. It may be refused.
-    Network(weave_networks::Request),
+    Network(weave_networks::NetworkRequest),
     /// Wait until this address of this ID is saved.
     Confirm(String, Address),
     /// Claim this address for this ID.
@@ -39,8 +39,8 @@ pub enum ClientRequest {
     Name { name: String, exists: bool },
     /// Add this DNS name for a container's address.
     NameAddress(String, Address),
-    /// Apply this edition of a policy document, or delete it for `None`. Only one host changes each document.
-    /// [`Self::SaveDocument`] follows.
+    /// Apply this edition of a policy document, or delete it for `None`. Only one host changes each
+    /// document. [`Self::SaveDocument`] follows.
     Document(String, Option<u16>),
     /// Wait until this change of a document is saved.
     SaveDocument(String, Option<u16>),
@@ -82,7 +82,8 @@ pub(crate) struct PendingRequest {
     pub(crate) is_withdrawn: bool,
 }
 
-/// Host that changes a name or document, and the acknowledged state; `None` if the last change has not been acknowledged.
+/// Host that changes a name or document, and the acknowledged state; `None` if the last change has
+/// not been acknowledged.
 pub(crate) type Promise<T> = (usize, Option<T>);
 
 /// Record that all simulated peers share.
@@ -95,7 +96,7 @@ pub struct Ledger {
     /// Allocated addresses on the disk of each peer.
     saved: BTreeMap<usize, BTreeSet<Address>>,
     /// Latest version of each ring entry that any peer has saved, by token.
-    ring: BTreeMap<Address, Entry>,
+    ring: BTreeMap<Address, AddressRingEntry>,
     /// Whether each DNS name exists.
     pub(crate) names: BTreeMap<String, Promise<bool>>,
     /// Edition of each policy document, if it exists.
@@ -133,7 +134,7 @@ impl Ledger {
             ClientRequest::Depart => self.release(node, |_| true),
             ClientRequest::Name { name, .. } => drop(self.names.insert(name.clone(), (node, None))),
             ClientRequest::Document(name, _) => {
-                drop(self.documents.insert(name.clone(), (node, None)))
+                self.documents.insert(name.clone(), (node, None));
             }
             _ => {}
         }
@@ -221,7 +222,8 @@ impl Ledger {
         self.open.retain(|_, pending| pending.node != node);
     }
 
-    /// Records that a peer's process has ended and its disk is empty. Its documents live on if others have them.
+    /// Records that a peer's process has ended and its disk is empty. Its documents live on if
+    /// others have them.
     pub(crate) fn forget(&mut self, node: usize) {
         self.drop_requests(node);
         self.release(node, |_| true);
@@ -264,8 +266,9 @@ impl Ledger {
         Ok(())
     }
 
-    /// Records a saved ring entry. Returns whether it is the first copy on any disk of a change that its owner has made.
-    pub(crate) fn record_ring_entry(&mut self, entry: Entry) -> bool {
+    /// Records a saved ring entry. Returns whether it is the first copy on any disk of a change
+    /// that its owner has made.
+    pub(crate) fn record_ring_entry(&mut self, entry: AddressRingEntry) -> bool {
         let latest = self.ring.entry(entry.token).or_insert(entry);
         entry.version > latest.version && std::mem::replace(latest, entry).peer == entry.peer
     }

@@ -1,30 +1,34 @@
 //! Simulator that runs the state machines of many peers in one process, on an unreliable network.
 //!
-//! [`World`] is the simulated network, with a [`Process`] on each host. A [`Daemon`] drives the control plane of the real
-//! daemon; a [`BareMesh`] serves tests of the mesh or of one channel. [`run`] runs a scenario. Time is simulated, and
-//! runs with the same seed are identical.
+//! [`World`] is the simulated network, with a [`Process`] on each host. A [`Daemon`] drives the
+//! control plane of the real daemon; a [`BareMesh`] serves tests of the mesh or of one channel.
+//! [`run`] runs a scenario. Time is simulated, and runs with the same seed are identical.
 //!
 //! # What is simulated
 //!
 //! **The simulator** runs the `Node` of every peer in one process, and plays the daemon around it
-//! (`tests/sim/src/daemon.rs`). It has virtual time, connections with latency that fail and partition, heartbeats of
-//! both overlays that can be blocked in each direction, an exchange of ESP keys, clocks that are wrong by an hour, a
-//! kernel that enforces policy late or not at all, and disks that are slow, fail or hang. A daemon may crash between
-//! any two outputs, after which only finished saves remain. TCP neither loses nor reorders messages, but the
-//! simulator also loses, duplicates and reorders gossip inside connections. Some peers behave like Weave Net. Clients
-//! ask for addresses, names, policies and the admission of containers. Each answer is checked at once: an address has
-//! one owner, a change is on the disk, a container's rules are in the kernel. After each failure all peers must agree
-//! on topology, forwarding tables, ring, names and enforced policy, every request must be answered, and no table may
-//! keep growing. A blocked fast path must give way to sleeve within 2 s, also while a disk is broken. A failure
-//! prints the command that repeats the run from its seed. `cargo xtask test` runs two small clusters; `cargo xtask
-//! sim --peers 100 --conn-limit 30` runs a large one and prints its costs (`--compare`: against complete-state
-//! gossip); `cargo xtask bench scale` measures clusters of up to a thousand hosts; `cargo xtask soak` runs one seed after another. Tests of the mesh or of one channel use the same network
-//! with a bare mesh (`tests/sim/src/bare.rs`).
+//! (`tests/sim/src/daemon.rs`). It has virtual time, connections with latency that fail and
+//! partition, heartbeats of both overlays that can be blocked in each direction, an exchange of ESP
+//! keys, clocks that are wrong by an hour, a kernel that enforces policy late or not at all, and
+//! disks that are slow, fail or hang. A daemon may crash between any two outputs, after which only
+//! finished saves remain. TCP neither loses nor reorders messages, but the simulator also loses,
+//! duplicates and reorders gossip inside connections. Some peers behave like Weave Net. Clients ask
+//! for addresses, names, policies and the admission of containers. Each answer is checked at once:
+//! an address has one owner, a change is on the disk, a container's rules are in the kernel. After
+//! each failure all peers must agree on topology, forwarding tables, ring, names and enforced
+//! policy, every request must be answered, and no table may keep growing. A blocked fast path must
+//! give way to sleeve within 2 s, also while a disk is broken. A failure prints the command that
+//! repeats the run from its seed. `cargo xtask test` runs two small clusters; `cargo xtask sim
+//! --peers 100 --conn-limit 30` runs a large one and prints its costs (`--compare`: against
+//! complete-state gossip); `cargo xtask bench scale` measures clusters of up to a thousand hosts;
+//! `cargo xtask soak` runs one seed after another. Tests of the mesh or of one channel use the same
+//! network with a bare mesh (`tests/sim/src/bare.rs`).
 //!
-//! **Packets** cross an [`Underlay`] of links and NAT routers. They arrive only if the receiver has their session or
-//! tunnel, and containers' pings follow the forwarding tables. Keys are really random, so nothing here may depend on
-//! their bytes. Bandwidth, floods and IPv6 are not modelled. A failed test of paths prints the last packets of its pair;
-//! `WEAVE_SIM_PACKETS` sets their number.
+//! **Packets** cross an [`Underlay`] of links and NAT routers. They arrive only if the receiver has
+//! their session or tunnel, and containers' pings follow the forwarding tables. Keys are really
+//! random, so nothing here may depend on their bytes. Bandwidth, floods and IPv6 are not modelled.
+//! A failed test of paths prints the last packets of its pair; `WEAVE_SIM_PACKETS` sets their
+//! number.
 //!
 //! **Containers** have a simulation of their own, in [`containers`].
 // The simulator may panic on its own errors.
@@ -57,16 +61,16 @@ mod world;
 use std::net::SocketAddr;
 
 pub use bare::{Application, BareMesh, MeshWorld};
-pub use daemon::{Backup, Daemon, DiskHealth, Echo, Launch, Path, Stall};
+pub use daemon::{Backup, Daemon, DiskHealth, Echo, FramePath, LaunchOptions, Stall};
 pub use ledger::{ClientRequest, Ledger};
 pub use link::Faults;
 pub use nat::{Nat, Router};
 pub use options::{Options, Scenario};
-pub use scale::{Figures, Scale};
+pub use scale::{Scale, ScaleFigures};
 pub use scenarios::run;
 pub use soak::soak;
-pub use statistics::{Phase, RunStatistics};
-pub use traffic::{Kind, Sent, Traffic};
+pub use statistics::{PhaseStatistics, RunStatistics};
+pub use traffic::{Kind, SentTotals, Traffic};
 pub use underlay::{Interface, Link, Protocol, Underlay};
 use weave_types::name::PeerName;
 pub use world::{Host, Process, World};

@@ -1,25 +1,28 @@
-//! Simulated connections. They deliver all messages in order until they break, unless [`Faults`] are active.
+//! Simulated connections. They deliver all messages in order until they break, unless [`Faults`]
+//! are active.
 //!
-//! A `Pipe` is one connection with its two ends. On a routed underlay, each message must pass the links and routers between
-//! the hosts, and is retransmitted until it does or the connection times out.
+//! A `Pipe` is one connection with its two ends. On a routed underlay, each message must pass the
+//! links and routers between the hosts, and is retransmitted until it does or the connection times
+//! out.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::RngExt;
 use weave_mesh::ConnId;
-use weave_mesh::core::{CompletedHandshake, Input};
-use weave_mesh::message::Message;
+use weave_mesh::core::{CompletedHandshake, MeshInput};
+use weave_mesh::message::MeshMessage;
 use weave_types::Now;
 use weave_types::connection::ConnectionError;
 
 use super::underlay::Header;
-use super::world::Event;
+use super::world::WorldEvent;
 use super::{Interface, Process, Protocol, World, address};
 
 /// Bandwidth of a connection, in bytes per second.
 const BANDWIDTH: u64 = 50_000_000;
-/// Tags of messages that are not gossip: heartbeats, control messages of overlays, and proofs of the password.
+/// Tags of messages that are not gossip: heartbeats, control messages of overlays, and proofs of
+/// the password.
 const NOT_GOSSIP: [u8; 3] = [0, 7, 18];
 /// Maximum delay of a message that later ones overtake, in milliseconds.
 const MAX_DELAY: u64 = 2000;
@@ -36,8 +39,8 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which a connection over UDP ends if its packets get no answer.
 pub(super) const UDP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Probabilities of faults for each gossip message, in thousandths. Real TCP connections have no such faults, but the
-/// gossip protocol tolerates them.
+/// Probabilities of faults for each gossip message, in thousandths. Real TCP connections have no
+/// such faults, but the gossip protocol tolerates them.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Faults {
     /// Messages that are lost.
@@ -49,7 +52,7 @@ pub struct Faults {
 }
 
 /// Attempt to connect.
-pub(super) struct Dial {
+pub(super) struct DialAttempt {
     node: usize,
     incarnation: u64,
     header: Header,
@@ -57,7 +60,7 @@ pub(super) struct Dial {
 }
 
 /// One end of a connection.
-pub(super) struct End {
+pub(super) struct PipeEnd {
     pub node: usize,
     incarnation: u64,
     conn_id: u64,
@@ -71,13 +74,14 @@ pub(super) struct End {
     written: Now,
     /// Address of the other end, as this one sees it.
     remote: SocketAddr,
-    /// Messages for this end that the underlay has not passed yet, with the times of their first attempts.
+    /// Messages for this end that the underlay has not passed yet, with the times of their first
+    /// attempts.
     stalled: Vec<(Now, Vec<u8>)>,
 }
 
 /// Connection between two simulated peers.
 pub(super) struct Pipe {
-    pub ends: [End; 2],
+    pub ends: [PipeEnd; 2],
     /// Address that the first end dialled.
     target: SocketAddr,
     latency: Duration,
@@ -100,12 +104,12 @@ impl Pipe {
 }
 
 impl<P: Process> World<P> {
-    fn end(&mut self, pipe: usize, side: usize) -> Option<&mut End> {
+    fn end(&mut self, pipe: usize, side: usize) -> Option<&mut PipeEnd> {
         self.pipes.get_mut(&pipe).map(|pipe| &mut pipe.ends[side])
     }
 
     /// Returns the end if it is open and its process still runs.
-    fn running_end(&mut self, pipe: usize, side: usize) -> Option<&mut End> {
+    fn running_end(&mut self, pipe: usize, side: usize) -> Option<&mut PipeEnd> {
         let end = &self.pipes.get(&pipe)?.ends[side];
         let node = &self.nodes[end.node];
         let lives = end.open && node.up && node.incarnation == end.incarnation;
@@ -129,7 +133,7 @@ impl<P: Process> World<P> {
         was_open
     }
 
-    pub(super) fn on_dialled(&mut self, mut dial: Dial) {
+    pub(super) fn on_dialled(&mut self, mut dial: DialAttempt) {
         let node = dial.node;
         if !self.nodes[node].up || self.nodes[node].incarnation != dial.incarnation {
             return;
@@ -156,9 +160,9 @@ impl<P: Process> World<P> {
                 } else {
                     RETRANSMISSION
                 };
-                self.schedule_after(wait, Event::Dialled(dial));
+                self.schedule_after(wait, WorldEvent::Dialled(dial));
             }
-            _ if protocol == Protocol::Udp => self.input(node, Input::UdpDialFailed { target }),
+            _ if protocol == Protocol::Udp => self.input(node, MeshInput::UdpDialFailed { target }),
             _ => {
                 let why = if is_silent {
                     "i/o timeout"
@@ -168,7 +172,7 @@ impl<P: Process> World<P> {
                 let error = ConnectionError::other(format!("dial tcp {target}: {why}"));
                 self.input(
                     node,
-                    Input::DialFailed {
+                    MeshInput::DialFailed {
                         target,
                         error,
                         connected: false,
@@ -178,7 +182,7 @@ impl<P: Process> World<P> {
         }
     }
 
-    fn open_pipe(&mut self, dial: &Dial, other: usize, mut source: SocketAddr) {
+    fn open_pipe(&mut self, dial: &DialAttempt, other: usize, mut source: SocketAddr) {
         let Header {
             protocol,
             to: target,
@@ -190,7 +194,7 @@ impl<P: Process> World<P> {
 
         let a = self.rng.random();
         let b = self.rng.random();
-        let end = |node: usize, conn_id, incarnation, remote| End {
+        let end = |node: usize, conn_id, incarnation, remote| PipeEnd {
             node,
             incarnation,
             conn_id,
@@ -229,9 +233,9 @@ impl<P: Process> World<P> {
 
         for side in 0..2 {
             let wait = self.rng.random_range(1..60);
-            self.schedule_after(wait, Event::HandshakeDone { pipe, side });
+            self.schedule_after(wait, WorldEvent::HandshakeDone { pipe, side });
             if protocol == Protocol::Udp {
-                self.schedule_after(KEEPALIVE, Event::Keepalive { pipe, side });
+                self.schedule_after(KEEPALIVE, WorldEvent::Keepalive { pipe, side });
             }
         }
     }
@@ -240,7 +244,7 @@ impl<P: Process> World<P> {
     pub(super) fn on_keepalive(&mut self, pipe: usize, side: usize) {
         if self.running_end(pipe, side).is_some() {
             self.on_arrived(pipe, 1 - side, Vec::new());
-            self.schedule_after(KEEPALIVE, Event::Keepalive { pipe, side });
+            self.schedule_after(KEEPALIVE, WorldEvent::Keepalive { pipe, side });
         }
     }
 
@@ -317,7 +321,7 @@ impl<P: Process> World<P> {
                 self.receive(pipe, side, body);
             }
         } else if self.now < since + self.pipes[&pipe].timeout() {
-            self.schedule_after(RETRANSMISSION, Event::Retransmitted { pipe, side });
+            self.schedule_after(RETRANSMISSION, WorldEvent::Retransmitted { pipe, side });
         } else {
             self.break_connection(pipe, RETRANSMISSION, "i/o timeout");
         }
@@ -345,14 +349,15 @@ impl<P: Process> World<P> {
             end.inbox.push(body);
         } else if self.nodes[sender].group == self.nodes[node].group {
             let conn = conn_id(pipe, side);
-            let message = Message::decode(&body)
+            let message = MeshMessage::decode(&body)
                 .expect("messages of simulated peers can be decoded")
                 .expect("messages of simulated peers have known tags");
-            self.input(node, Input::Received { conn, message });
+            self.input(node, MeshInput::Received { conn, message });
         }
     }
 
-    /// Returns the hosts at this end of a connection and at the other; `None` if either has closed it.
+    /// Returns the hosts at this end of a connection and at the other; `None` if either has closed
+    /// it.
     pub(super) fn hosts_of(&self, conn: ConnId) -> Option<[usize; 2]> {
         let (pipe, side) = end_of(conn);
         let ends = &self.pipes.get(&pipe)?.ends;
@@ -364,13 +369,13 @@ impl<P: Process> World<P> {
     /// Starts to dial, in TCP or in UDP.
     pub(super) fn dial(&mut self, node: usize, protocol: Protocol, target: SocketAddr) {
         let wait = self.rng.random_range(1..50);
-        let dial = Dial {
+        let dial = DialAttempt {
             node,
             incarnation: self.nodes[node].incarnation,
             header: Header::new(protocol, target),
             attempts: 0,
         };
-        self.schedule_after(wait, Event::Dialled(dial));
+        self.schedule_after(wait, WorldEvent::Dialled(dial));
     }
 
     /// Sends a datagram that passes only the host's own router.
@@ -395,17 +400,17 @@ impl<P: Process> World<P> {
 
         let error = ConnectionError::other(error);
         let input = match (added, side) {
-            (true, _) => Input::Closed {
+            (true, _) => MeshInput::Closed {
                 conn: conn_id(pipe, side),
                 error,
             },
-            (false, 0) if is_over_udp => Input::UdpDialFailed { target },
-            (false, 0) => Input::DialFailed {
+            (false, 0) if is_over_udp => MeshInput::UdpDialFailed { target },
+            (false, 0) => MeshInput::DialFailed {
                 target,
                 error,
                 connected: true,
             },
-            (false, _) => Input::AcceptFailed {
+            (false, _) => MeshInput::AcceptFailed {
                 remote: address(0),
                 error,
             },
@@ -424,7 +429,7 @@ impl<P: Process> World<P> {
             };
             self.close_end(pipe, side);
 
-            let event = Event::Broken {
+            let event = WorldEvent::Broken {
                 pipe,
                 side: 1 - side,
                 error: "connection reset by peer",
@@ -433,8 +438,8 @@ impl<P: Process> World<P> {
         }
     }
 
-    /// Starts to read from a connection that a mesh has accepted. Returns the hosts at both ends, the dialler first, if
-    /// the other end has been accepted too.
+    /// Starts to read from a connection that a mesh has accepted. Returns the hosts at both ends,
+    /// the dialler first, if the other end has been accepted too.
     pub(super) fn start_reading(&mut self, conn: ConnId) -> Option<[usize; 2]> {
         let (pipe, side) = end_of(conn);
         let ends = &mut self.pipes.get_mut(&pipe)?.ends;
@@ -446,7 +451,7 @@ impl<P: Process> World<P> {
             .then(|| [ends[0].node, ends[1].node]);
 
         for body in inbox {
-            self.schedule_after(0, Event::Arrived { pipe, side, body });
+            self.schedule_after(0, WorldEvent::Arrived { pipe, side, body });
         }
 
         both
@@ -484,11 +489,11 @@ impl<P: Process> World<P> {
         self.nodes[node].sent += body.len() as u64;
         self.traffic.count(&body);
         self.send(pipe, 1 - side, written + self.pipes[&pipe].latency, body);
-        self.schedule_at(written, Event::Written { pipe, side });
+        self.schedule_at(written, WorldEvent::Written { pipe, side });
     }
 
     /// Sends a message of which the process knows nothing.
-    pub(super) fn inject(&mut self, conn: ConnId, message: &Message) {
+    pub(super) fn inject(&mut self, conn: ConnId, message: &MeshMessage) {
         let (pipe, side) = end_of(conn);
         if self.running_end(pipe, side).is_some() {
             self.send(
@@ -512,14 +517,14 @@ impl<P: Process> World<P> {
             let delayed = happens(faults.delayed);
             if duplicated {
                 let body = body.clone();
-                self.schedule_at(arrives, Event::Arrived { pipe, side, body });
+                self.schedule_at(arrives, WorldEvent::Arrived { pipe, side, body });
             }
             if delayed {
                 arrives += Duration::from_millis(self.rng.random_range(0..MAX_DELAY));
             }
         }
 
-        self.schedule_at(arrives, Event::Arrived { pipe, side, body });
+        self.schedule_at(arrives, WorldEvent::Arrived { pipe, side, body });
     }
 }
 

@@ -15,7 +15,7 @@ thread_local! {
 
 /// Starts to read the log, unless this process has a reader already.
 pub(crate) fn listen() {
-    let _ = tracing::subscriber::set_global_default(Reader);
+    let _ = tracing::subscriber::set_global_default(CloseReasonSubscriber);
 }
 
 /// Returns the reasons for closed connections since the last call.
@@ -23,9 +23,9 @@ pub(crate) fn take_close_reasons() -> Vec<String> {
     REASONS.take()
 }
 
-struct Reader;
+struct CloseReasonSubscriber;
 
-impl Subscriber for Reader {
+impl Subscriber for CloseReasonSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.target().starts_with("weave_node")
     }

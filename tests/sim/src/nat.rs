@@ -24,7 +24,7 @@ pub enum Nat {
 }
 
 /// Flow through a router. Those of ESP have the port 0.
-struct Mapping {
+struct NatMapping {
     /// Host and its port; `None` if the flow ends at the router.
     inside: Option<(usize, u16)>,
     port: u16,
@@ -43,7 +43,7 @@ pub struct Router {
     /// Host that stands for the site in the table of links.
     pub(crate) first_host: usize,
     nat: Nat,
-    mappings: Vec<Mapping>,
+    mappings: Vec<NatMapping>,
     port_offset: u16,
     changed_ports: u16,
 }
@@ -84,7 +84,7 @@ impl Router {
         Ok(())
     }
 
-    fn mapping(&mut self, port: u16, remote: SocketAddr) -> Option<&mut Mapping> {
+    fn mapping(&mut self, port: u16, remote: SocketAddr) -> Option<&mut NatMapping> {
         self.mappings
             .iter_mut()
             .find(|mapping| mapping.port == port && mapping.remote == remote)
@@ -124,7 +124,7 @@ impl Router {
             port = 30_000 + self.changed_ports;
         }
 
-        self.mappings.push(Mapping {
+        self.mappings.push(NatMapping {
             inside,
             port,
             remote: header.to,
@@ -154,7 +154,7 @@ impl Router {
         }
 
         if self.nat == Nat::Masquerade && header.protocol != Protocol::Tcp {
-            self.mappings.push(Mapping {
+            self.mappings.push(NatMapping {
                 inside: None,
                 port,
                 remote: source,

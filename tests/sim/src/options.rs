@@ -5,8 +5,8 @@ use std::fmt;
 /// Scenario of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
-    /// Joining, leaving, partitions, blocked paths, broken disks, wrong clocks and faults. After each of them, all peers
-    /// must agree.
+    /// Joining, leaving, partitions, blocked paths, broken disks, wrong clocks and faults. After
+    /// each of them, all peers must agree.
     Big,
     /// Joining, and then no changes, to measure idle traffic.
     Idle,
@@ -30,7 +30,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns options for `peers` peers, with the daemon's default connection limit and 20 % Weave Net peers.
+    /// Returns options for `peers` peers, with the daemon's default connection limit and 20 % Weave
+    /// Net peers.
     #[must_use]
     pub fn new(seed: u64, peers: usize) -> Self {
         Self {
@@ -43,7 +44,8 @@ impl Options {
         }
     }
 
-    /// Returns options for a small cluster. Its size, connection limit and share of Weave Net peers depend on the seed.
+    /// Returns options for a small cluster. Its size, connection limit and share of Weave Net peers
+    /// depend on the seed.
     #[must_use]
     pub fn small(seed: u64) -> Self {
         Self {

@@ -15,7 +15,8 @@ const FAIL_OVER_LIMIT: u64 = 2;
 const RETURN_LIMIT: u64 = 12;
 /// Time in seconds after which a path without traffic has rare probes.
 const SLOW_DOWN_TIME: u64 = 15;
-/// Time in seconds for which disks stay broken. It exceeds the minute after which silent connections are closed.
+/// Time in seconds for which disks stay broken. It exceeds the minute after which silent
+/// connections are closed.
 const BROKEN_TIME: u64 = 70;
 
 /// Returns random neighbours that run weave and have the fast path, if there are any.
@@ -38,7 +39,8 @@ fn wait_overlay(world: &mut World<Daemon>, [a, b]: [usize; 2], overlay: Overlay,
     );
 }
 
-/// Blocks the fast path under traffic, in one direction or in both, and opens it again. The connection must last.
+/// Blocks the fast path under traffic, in one direction or in both, and opens it again. The
+/// connection must last.
 fn fail_over(world: &mut World<Daemon>, [a, b]: [usize; 2]) {
     let conn = world.nodes[a].mesh().connection_to(name(b));
     let (from, to) = if world.rng.random() { (a, b) } else { (b, a) };
@@ -78,7 +80,8 @@ fn count_fast_probes(world: &World<Daemon>, [a, b]: [usize; 2]) -> u64 {
     world.probes(a, b, is_fast).messages + world.probes(b, a, is_fast).messages
 }
 
-/// Blocks the fast path between two peers. Afterwards their idle path must have rare probes, and need no sleeve.
+/// Blocks the fast path between two peers. Afterwards their idle path must have rare probes, and
+/// need no sleeve.
 pub(crate) fn block_fast_path(cluster: &mut Cluster) {
     let world = &mut cluster.world;
     let Some([a, b]) = choose_pair(world) else {
@@ -107,8 +110,8 @@ pub(crate) fn block_fast_path(cluster: &mut Cluster) {
     cluster.wait_agreement("path blocked");
 }
 
-/// Makes some disks fail or hang while clients are active. The checks of each answer and of the ring notice if anything
-/// unsaved gets out.
+/// Makes some disks fail or hang while clients are active. The checks of each answer and of the
+/// ring notice if anything unsaved gets out.
 pub(crate) fn break_disks(cluster: &mut Cluster) {
     let pair = choose_pair(&mut cluster.world);
     let mut broken: Vec<_> = pair.map(|[node, _]| node).into_iter().collect();
@@ -141,7 +144,8 @@ pub(crate) fn break_disks(cluster: &mut Cluster) {
         fail_over(&mut cluster.world, pair);
     }
 
-    // Disks recover and fail again while saves are in progress, and some daemons do not live to see it.
+    // Disks recover and fail again while saves are in progress, and some daemons do not live to see
+    // it.
     cluster.set_faults(true);
     for _ in 0..8 {
         for &node in &broken {

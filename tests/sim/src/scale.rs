@@ -1,4 +1,5 @@
-//! Cost of a cluster by its size: idle traffic, and the times until news has spread and failures have been overcome.
+//! Cost of a cluster by its size: idle traffic, and the times until news has spread and failures
+//! have been overcome.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use weave_ipam::mode::InitMode;
 use weave_mesh::reconcile::Reconcile;
 
 use super::statistics::resident_memory;
-use super::{ClientRequest, Daemon, Launch, Process, Settings, World, name};
+use super::{ClientRequest, Daemon, LaunchOptions, Process, Settings, World, name};
 
 /// Host with which all others are launched.
 const CREATOR: usize = 0;
@@ -20,9 +21,11 @@ const LIMIT: u64 = 300;
 const CALM_TIME: u64 = 60;
 /// Time for which it is measured, in seconds: a multiple of the periods of heartbeats and digests.
 const IDLE_TIME: u64 = 240;
-/// Size of the IP and TCP headers of a message and of its acknowledgement, with its length and its seal, in bytes.
+/// Size of the IP and TCP headers of a message and of its acknowledgement, with its length and its
+/// seal, in bytes.
 const MESSAGE_OVERHEAD: u64 = 2 * 52 + 4 + 16;
-/// Number of hosts at which all names are looked up. The others are compared with these by their checksums.
+/// Number of hosts at which all names are looked up. The others are compared with these by their
+/// checksums.
 const WITNESSES: usize = 5;
 
 /// Cluster to measure.
@@ -46,7 +49,7 @@ pub struct Scale {
 
 /// Results of [`Scale::measure`]. All times are simulated.
 #[derive(Debug, Clone)]
-pub struct Figures {
+pub struct ScaleFigures {
     /// Number of hosts.
     pub hosts: usize,
     /// Number of containers.
@@ -59,18 +62,19 @@ pub struct Figures {
     pub idle_bytes: u64,
     /// Time until all hosts answer for a new name.
     pub new_name: Duration,
-    /// Time from the death of a third of the hosts' daemons, the creator among them, until the others agree.
+    /// Time from the death of a third of the hosts' daemons, the creator among them, until the
+    /// others agree.
     pub after_deaths: Duration,
     /// Time from the end of a partition between two halves of the survivors until they agree.
     pub after_partition: Duration,
 }
 
-impl Figures {
+impl ScaleFigures {
     /// Heading of the table whose lines [`fmt::Display`] writes.
     pub const HEADING: &str = "hosts  containers  neighbours (most)  idle B/s a host  new name s  third dead s  partition s";
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for ScaleFigures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let neighbours = format!("{:.1} ({})", self.neighbours, self.most_neighbours);
         write!(
@@ -97,7 +101,7 @@ impl Scale {
             conn_limit: 200,
             same_short_id: false,
         };
-        let mut world = World::with_daemons(settings, |_| Launch {
+        let mut world = World::with_daemons(settings, |_| LaunchOptions {
             range: "10.32.0.0/12".parse().unwrap(),
             init: InitMode::Seed(vec![name(CREATOR)]),
             has_password: self.is_encrypted,
@@ -110,7 +114,7 @@ impl Scale {
 
     /// Runs all steps. If the hosts fail to agree, the process panics.
     #[must_use]
-    pub fn measure(&self) -> Figures {
+    pub fn measure(&self) -> ScaleFigures {
         let started = Instant::now();
         let log = |world: &World<Daemon>, what: &str| {
             if self.verbose {
@@ -181,7 +185,7 @@ impl Scale {
             &format!("both sides agree after {after_partition:?}"),
         );
 
-        Figures {
+        ScaleFigures {
             hosts: self.hosts,
             containers: self.containers,
             neighbours: counts.iter().sum::<usize>() as f64 / self.hosts as f64,
@@ -273,8 +277,8 @@ impl World<Daemon> {
         Ok(())
     }
 
-    /// Checks that the running hosts agree on who they are, on the address ring and on all names. Connections may still be
-    /// changing.
+    /// Checks that the running hosts agree on who they are, on the address ring and on all names.
+    /// Connections may still be changing.
     ///
     /// # Errors
     /// Describes the first difference.

@@ -60,8 +60,8 @@ fn join(cluster: &mut Cluster) {
     cluster.wait_agreement("joined");
 }
 
-/// Makes 30 % of the peers leave and return. Half of them crash, some of these between two outputs of their nodes. The others
-/// either stop, or transfer their addresses and return with empty disks.
+/// Makes 30 % of the peers leave and return. Half of them crash, some of these between two outputs
+/// of their nodes. The others either stop, or transfer their addresses and return with empty disks.
 fn leave_and_return(cluster: &mut Cluster) {
     cluster.set_faults(true);
     // Requests are open when the peers leave.
@@ -76,8 +76,8 @@ fn leave_and_return(cluster: &mut Cluster) {
     let mut reset = Vec::new();
     for &node in leaving {
         cluster.leaving[node] = true;
-        // The peers that created the first address ring keep their data, because with empty disks they would create a
-        // second ring.
+        // The peers that created the first address ring keep their data, because with empty disks
+        // they would create a second ring.
         if node >= cluster.voters && cluster.world.rng.random() {
             cluster.world.send_request(node, ClientRequest::Depart);
             reset.push(node);
@@ -120,8 +120,8 @@ fn leave_and_return(cluster: &mut Cluster) {
     cluster.wait_agreement("left, back");
 }
 
-/// Partitions the network into `parts` groups for a while. Some peers restart and some connections break at the same
-/// time.
+/// Partitions the network into `parts` groups for a while. Some peers restart and some connections
+/// break at the same time.
 fn partition(cluster: &mut Cluster, parts: usize) {
     cluster.set_faults(true);
     let peers = cluster.world.nodes.len();
@@ -148,7 +148,8 @@ fn partition(cluster: &mut Cluster, parts: usize) {
     cluster.wait_agreement(if parts == 2 { "2 parts" } else { "3 parts" });
 }
 
-/// Ends all processes at once, so that only the disks know what clients were told. Some have hung for a while.
+/// Ends all processes at once, so that only the disks know what clients were told. Some have hung
+/// for a while.
 fn lose_power(cluster: &mut Cluster) {
     cluster.set_faults(true);
     let peers = cluster.world.nodes.len();

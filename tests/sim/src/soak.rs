@@ -7,12 +7,13 @@ use anyhow::{Result, anyhow};
 use super::options::Options;
 use super::scenarios::run;
 
-/// Peers in every tenth cluster, which are too many for a full mesh. One run of `cargo xtask sim --peers 100` takes longer than
-/// the whole soak.
+/// Peers in every tenth cluster, which are too many for a full mesh. One run of `cargo xtask sim
+/// --peers 100` takes longer than the whole soak.
 const LARGE_CLUSTER: usize = 40;
 
-/// Simulates clusters for the given time, starting with the seed `first`. Every tenth cluster is larger. Returns a
-/// summary. The error contains the command that repeats the failed run; the reason is printed to stderr.
+/// Simulates clusters for the given time, starting with the seed `first`. Every tenth cluster is
+/// larger. Returns a summary. The error contains the command that repeats the failed run; the
+/// reason is printed to stderr.
 ///
 /// # Errors
 /// Fails at the first run that panics.

@@ -7,7 +7,7 @@ use super::Traffic;
 
 /// Part of a run.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Phase {
+pub struct PhaseStatistics {
     /// Short description.
     pub what: &'static str,
     /// Simulated time from the end of faults until all peers agreed.
@@ -24,7 +24,7 @@ pub struct RunStatistics {
     /// Number of peers.
     pub peers: usize,
     /// Phases in their order.
-    pub phases: Vec<Phase>,
+    pub phases: Vec<PhaseStatistics>,
     /// Number of entries in the address ring at the end.
     pub entries: usize,
     /// Number of successful allocations and claims, and of refused claims.

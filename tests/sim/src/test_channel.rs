@@ -1,9 +1,10 @@
-//! Gossip channel for tests. Its state is a growing set of numbers, and it records unicast and broadcast messages.
+//! Gossip channel for tests. Its state is a growing set of numbers, and it records unicast and
+//! broadcast messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use weave_mesh::channel::{Channel, ChannelContext, Channels, GossipData, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, Channels, GossipData, RejectedMessage};
 use weave_types::name::PeerName;
 
 use super::Application;
@@ -50,8 +51,8 @@ pub fn data(numbers: impl IntoIterator<Item = u64>) -> GossipData {
 }
 
 impl Channel for TestChannel {
-    fn limits(&self) -> weave_mesh::records::Limits {
-        weave_mesh::records::Limits::NO_RECORDS
+    fn limits(&self) -> weave_mesh::records::ChannelLimits {
+        weave_mesh::records::ChannelLimits::NO_RECORDS
     }
 
     fn on_unicast(
@@ -59,7 +60,7 @@ impl Channel for TestChannel {
         _: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), RejectedMessage> {
         self.unicasts.push((from, payload.to_vec()));
         Ok(())
     }
@@ -69,7 +70,7 @@ impl Channel for TestChannel {
         _: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    ) -> Result<Option<GossipData>, RejectedMessage> {
         self.broadcasts.push((from, payload.to_vec()));
         Ok(Some(data(decode(payload))))
     }
@@ -78,9 +79,11 @@ impl Channel for TestChannel {
         &mut self,
         _: &mut dyn ChannelContext,
         payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    ) -> Result<Option<GossipData>, RejectedMessage> {
         if payload == POISON {
-            return Err(Rejected("the test channel rejects this payload".to_owned()));
+            return Err(RejectedMessage(
+                "the test channel rejects this payload".to_owned(),
+            ));
         }
 
         let new: BTreeSet<u64> = decode(payload).difference(&self.numbers).copied().collect();

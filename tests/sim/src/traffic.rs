@@ -11,7 +11,7 @@ pub type Kind = (u8, &'static str);
 
 /// Number of messages and bytes.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Sent {
+pub struct SentTotals {
     /// Number of messages.
     pub messages: u64,
     /// Total length of the messages before encryption, in bytes.
@@ -20,7 +20,7 @@ pub struct Sent {
 
 /// Messages that all peers together have sent.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Traffic(BTreeMap<Kind, Sent>);
+pub struct Traffic(BTreeMap<Kind, SentTotals>);
 
 impl Traffic {
     /// Counts a message.
@@ -31,17 +31,19 @@ impl Traffic {
     }
 
     /// Returns the statistics by kind of message.
-    pub fn iter(&self) -> impl Iterator<Item = (Kind, Sent)> {
+    pub fn iter(&self) -> impl Iterator<Item = (Kind, SentTotals)> {
         self.0.iter().map(|(kind, sent)| (*kind, *sent))
     }
 
     /// Returns the total of all kinds.
     #[must_use]
-    pub fn total(&self) -> Sent {
-        self.0.values().fold(Sent::default(), |sum, sent| Sent {
-            messages: sum.messages + sent.messages,
-            bytes: sum.bytes + sent.bytes,
-        })
+    pub fn total(&self) -> SentTotals {
+        self.0
+            .values()
+            .fold(SentTotals::default(), |sum, sent| SentTotals {
+                messages: sum.messages + sent.messages,
+                bytes: sum.bytes + sent.bytes,
+            })
     }
 
     /// Returns the difference to earlier statistics.

@@ -1,7 +1,8 @@
-//! Simulated IP network. It is one flat subnet, unless a test places hosts on the Internet or behind NAT.
+//! Simulated IP network. It is one flat subnet, unless a test places hosts on the Internet or
+//! behind NAT.
 //!
-//! `Underlay` knows the addresses of all hosts, the routers of their sites, and the links between them. It decides whether
-//! a packet arrives, and which source address its receiver sees.
+//! `Underlay` knows the addresses of all hosts, the routers of their sites, and the links between
+//! them. It decides whether a packet arrives, and which source address its receiver sees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -110,7 +111,7 @@ impl Header {
 
 /// Owner of an address.
 #[derive(Clone, Copy)]
-enum Owner {
+enum UnderlayAddressOwner {
     Host(usize, Interface),
     Router(usize),
 }
@@ -131,14 +132,16 @@ pub(crate) struct Transit {
 pub struct Underlay {
     /// Primary address of each host.
     addresses: Vec<IpAddr>,
-    /// Each host's part of the delay of its links. With sums of these, no relay is quicker than the direct path.
+    /// Each host's part of the delay of its links. With sums of these, no relay is quicker than the
+    /// direct path.
     delays: Vec<Duration>,
-    owners: BTreeMap<IpAddr, Owner>,
+    owners: BTreeMap<IpAddr, UnderlayAddressOwner>,
     routers: Vec<Router>,
     sites: BTreeMap<usize, usize>,
     vpn: BTreeSet<usize>,
     links: BTreeMap<(usize, usize, Interface), Link>,
-    /// Whether a test has placed hosts. Packets are then logged, and connections have the delay of their links.
+    /// Whether a test has placed hosts. Packets are then logged, and connections have the delay of
+    /// their links.
     pub(crate) is_routed: bool,
 }
 
@@ -148,15 +151,17 @@ impl Underlay {
         let hash = (seed.rotate_left(16) ^ node as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         self.addresses.push(address(node).ip());
         self.delays.push(Duration::from_micros(100 + hash % 15_000));
-        self.owners
-            .insert(address(node).ip(), Owner::Host(node, Interface::Primary));
+        self.owners.insert(
+            address(node).ip(),
+            UnderlayAddressOwner::Host(node, Interface::Primary),
+        );
     }
 
     fn place(&mut self, node: usize, ip: IpAddr) {
         self.is_routed = true;
         self.owners.remove(&self.addresses[node]);
         self.owners
-            .insert(ip, Owner::Host(node, Interface::Primary));
+            .insert(ip, UnderlayAddressOwner::Host(node, Interface::Primary));
         self.addresses[node] = ip;
         self.delays[node] = Duration::from_millis(5);
     }
@@ -171,7 +176,7 @@ impl Underlay {
         let site = self.routers.len();
         let ip = IpAddr::from([198, 51, hosts[0] as u8, 1]);
         self.routers.push(Router::new(nat, ip, hosts[0]));
-        self.owners.insert(ip, Owner::Router(site));
+        self.owners.insert(ip, UnderlayAddressOwner::Router(site));
 
         for &node in hosts {
             self.sites.insert(node, site);
@@ -182,12 +187,13 @@ impl Underlay {
         }
     }
 
-    /// Gives a host a second address. The members of the VPN name each other by these addresses at launch.
+    /// Gives a host a second address. The members of the VPN name each other by these addresses at
+    /// launch.
     pub fn join_vpn(&mut self, node: usize) {
         self.vpn.insert(node);
         self.owners.insert(
             self.ip(node, Interface::Vpn),
-            Owner::Host(node, Interface::Vpn),
+            UnderlayAddressOwner::Host(node, Interface::Vpn),
         );
     }
 
@@ -294,7 +300,9 @@ impl Underlay {
     /// Returns the interface of a host's route to an address.
     pub(crate) fn interface(&self, node: usize, to: IpAddr) -> Interface {
         match self.owners.get(&to) {
-            Some(Owner::Host(_, interface)) if self.vpn.contains(&node) => *interface,
+            Some(UnderlayAddressOwner::Host(_, interface)) if self.vpn.contains(&node) => {
+                *interface
+            }
             _ => Interface::Primary,
         }
     }
@@ -321,8 +329,10 @@ impl Underlay {
         }
 
         let (towards, site) = match self.owners.get(&header.to.ip()) {
-            Some(Owner::Host(node, at)) if *at == interface => (*node, None),
-            Some(Owner::Router(site)) => (self.routers[*site].first_host, Some(*site)),
+            Some(UnderlayAddressOwner::Host(node, at)) if *at == interface => (*node, None),
+            Some(UnderlayAddressOwner::Router(site)) => {
+                (self.routers[*site].first_host, Some(*site))
+            }
             _ => return Err("no such address"),
         };
         let shares_lan = self.share_lan(from, towards);
@@ -381,7 +391,8 @@ impl Underlay {
         Ok(node)
     }
 
-    /// Exchanges a packet and its reply at once. Returns the receiver, and the source that it has seen.
+    /// Exchanges a packet and its reply at once. Returns the receiver, and the source that it has
+    /// seen.
     pub(crate) fn connect(
         &mut self,
         now: Now,
@@ -402,7 +413,8 @@ impl Underlay {
         Ok((node, transit.source))
     }
 
-    /// Returns the link of an established TCP connection, which needs both directions. Routers never forget one.
+    /// Returns the link of an established TCP connection, which needs both directions. Routers
+    /// never forget one.
     pub(crate) fn tcp_link(
         &self,
         from: usize,

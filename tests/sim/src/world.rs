@@ -1,7 +1,7 @@
 //! Simulated network with its peers, events and time.
 //!
-//! `World` holds the hosts and a queue of events in simulated time. Each host runs a `Process`, to which the world passes
-//! messages and timers.
+//! `World` holds the hosts and a queue of events in simulated time. Each host runs a `Process`, to
+//! which the world passes messages and timers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -11,13 +11,13 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use weave_mesh::ConnId;
-use weave_mesh::core::{CompletedHandshake, Input, Mesh};
-use weave_mesh::handshake::Features;
+use weave_mesh::core::{CompletedHandshake, Mesh, MeshInput};
+use weave_mesh::handshake::PeerFeatures;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::Settings;
-use super::link::{Dial, Faults, Pipe, UDP_TIMEOUT};
+use super::link::{DialAttempt, Faults, Pipe, UDP_TIMEOUT};
 use super::traffic::Traffic;
 use super::underlay::Underlay;
 
@@ -33,11 +33,11 @@ pub trait Process: Sized {
     /// Returns the neighbours to which the host relays broadcasts of `origin`.
     fn broadcast_hops(&mut self, origin: PeerName) -> Vec<PeerName>;
     /// Returns what the process announces in a handshake.
-    fn features(&self) -> Features;
+    fn features(&self) -> PeerFeatures;
     /// Handles a completed handshake.
     fn on_connected(world: &mut World<Self>, node: usize, handshake: CompletedHandshake);
     /// Handles a received message, a failed dial, or the end of a connection.
-    fn on_input(world: &mut World<Self>, node: usize, input: Input);
+    fn on_input(world: &mut World<Self>, node: usize, input: MeshInput);
     /// Handles the end of a write.
     fn on_written(world: &mut World<Self>, node: usize, conn: ConnId);
     /// Handles the expiry of the host's timer.
@@ -79,7 +79,7 @@ impl<P> DerefMut for Host<P> {
 }
 
 /// Scheduled event.
-pub(super) enum Event<E> {
+pub(super) enum WorldEvent<E> {
     Timer(usize),
     Process {
         node: usize,
@@ -91,7 +91,7 @@ pub(super) enum Event<E> {
         node: usize,
         event: E,
     },
-    Dialled(Dial),
+    Dialled(DialAttempt),
     Keepalive {
         pipe: usize,
         side: usize,
@@ -150,7 +150,7 @@ pub struct World<P: Process> {
     pub(super) next_pipe: usize,
     /// Time, sequence number and slot of each scheduled event.
     queue: BinaryHeap<Reverse<(Now, u64, usize)>>,
-    slots: Vec<Option<Event<P::Event>>>,
+    slots: Vec<Option<WorldEvent<P::Event>>>,
     free_slots: Vec<usize>,
     sequence: u64,
 }
@@ -221,7 +221,8 @@ impl<P: Process> World<P> {
         self.end_process(node, 20);
     }
 
-    /// Ends a peer's process. The other ends of its TCP connections notice this within `within` milliseconds.
+    /// Ends a peer's process. The other ends of its TCP connections notice this within `within`
+    /// milliseconds.
     pub(super) fn end_process(&mut self, node: usize, within: u64) {
         self.nodes[node].up = false;
 
@@ -240,7 +241,7 @@ impl<P: Process> World<P> {
             } else {
                 self.rng.random_range(0..within)
             };
-            let event = Event::Broken {
+            let event = WorldEvent::Broken {
                 pipe,
                 side: 1 - side,
                 error: "connection reset by peer",
@@ -283,12 +284,12 @@ impl<P: Process> World<P> {
     pub(super) fn break_connection(&mut self, pipe: usize, within: u64, error: &'static str) {
         for side in 0..2 {
             let wait = self.rng.random_range(0..within);
-            self.schedule_after(wait, Event::Broken { pipe, side, error });
+            self.schedule_after(wait, WorldEvent::Broken { pipe, side, error });
         }
     }
 
-    /// Counts the reason why a peer has closed a connection. It is cut off at its first digit, so that reasons that
-    /// differ only in names or numbers are counted together.
+    /// Counts the reason why a peer has closed a connection. It is cut off at its first digit, so
+    /// that reasons that differ only in names or numbers are counted together.
     pub(super) fn count_closed(&mut self, reason: &str) {
         let text = reason
             .split(|c: char| c.is_ascii_digit())
@@ -297,11 +298,11 @@ impl<P: Process> World<P> {
         *self.closed.entry(text.to_owned()).or_default() += 1;
     }
 
-    pub(super) fn schedule_after(&mut self, millis: u64, event: Event<P::Event>) {
+    pub(super) fn schedule_after(&mut self, millis: u64, event: WorldEvent<P::Event>) {
         self.schedule_at(self.now + Duration::from_millis(millis), event);
     }
 
-    pub(super) fn schedule_at(&mut self, when: Now, event: Event<P::Event>) {
+    pub(super) fn schedule_at(&mut self, when: Now, event: WorldEvent<P::Event>) {
         let slot = if let Some(slot) = self.free_slots.pop() {
             slot
         } else {
@@ -317,7 +318,7 @@ impl<P: Process> World<P> {
     /// Schedules an event for the process that runs on a host now.
     pub(super) fn post(&mut self, node: usize, delay: Duration, event: P::Event) {
         let incarnation = self.nodes[node].incarnation;
-        let event = Event::Process {
+        let event = WorldEvent::Process {
             node,
             incarnation,
             event,
@@ -327,7 +328,7 @@ impl<P: Process> World<P> {
 
     /// Schedules an event that does not end with the process.
     pub(super) fn post_to_host(&mut self, node: usize, delay: Duration, event: P::Event) {
-        self.schedule_at(self.now + delay, Event::Host { node, event });
+        self.schedule_at(self.now + delay, WorldEvent::Host { node, event });
     }
 
     /// Sets a host's timer, unless it expires earlier anyway.
@@ -335,12 +336,12 @@ impl<P: Process> World<P> {
         let at = at.max(self.now);
         if self.nodes[node].tick_at.is_none_or(|planned| at < planned) {
             self.nodes[node].tick_at = Some(at);
-            self.schedule_at(at, Event::Timer(node));
+            self.schedule_at(at, WorldEvent::Timer(node));
         }
     }
 
-    /// Runs the simulation until `condition` holds, and returns the time this took. The condition is checked every
-    /// second; after `limit` seconds, the run fails.
+    /// Runs the simulation until `condition` holds, and returns the time this took. The condition
+    /// is checked every second; after `limit` seconds, the run fails.
     pub fn run_until(
         &mut self,
         what: &str,
@@ -399,15 +400,15 @@ impl<P: Process> World<P> {
         self.now = end;
     }
 
-    fn handle_event(&mut self, event: Event<P::Event>) {
+    fn handle_event(&mut self, event: WorldEvent<P::Event>) {
         match event {
-            Event::Timer(node) => {
+            WorldEvent::Timer(node) => {
                 if self.nodes[node].up && self.nodes[node].tick_at == Some(self.now) {
                     self.nodes[node].tick_at = None;
                     P::on_timer(self, node);
                 }
             }
-            Event::Process {
+            WorldEvent::Process {
                 node,
                 incarnation,
                 event,
@@ -416,14 +417,14 @@ impl<P: Process> World<P> {
                     P::on_event(self, node, event);
                 }
             }
-            Event::Host { node, event } => P::on_event(self, node, event),
-            Event::Dialled(dial) => self.on_dialled(dial),
-            Event::Keepalive { pipe, side } => self.on_keepalive(pipe, side),
-            Event::Retransmitted { pipe, side } => self.on_retransmitted(pipe, side),
-            Event::HandshakeDone { pipe, side } => self.on_handshake(pipe, side),
-            Event::Arrived { pipe, side, body } => self.on_arrived(pipe, side, body),
-            Event::Written { pipe, side } => self.on_written(pipe, side),
-            Event::Broken { pipe, side, error } => self.on_broken(pipe, side, error),
+            WorldEvent::Host { node, event } => P::on_event(self, node, event),
+            WorldEvent::Dialled(dial) => self.on_dialled(dial),
+            WorldEvent::Keepalive { pipe, side } => self.on_keepalive(pipe, side),
+            WorldEvent::Retransmitted { pipe, side } => self.on_retransmitted(pipe, side),
+            WorldEvent::HandshakeDone { pipe, side } => self.on_handshake(pipe, side),
+            WorldEvent::Arrived { pipe, side, body } => self.on_arrived(pipe, side, body),
+            WorldEvent::Written { pipe, side } => self.on_written(pipe, side),
+            WorldEvent::Broken { pipe, side, error } => self.on_broken(pipe, side, error),
         }
     }
 
@@ -437,11 +438,11 @@ impl<P: Process> World<P> {
     pub fn connect(&mut self, node: usize, to: &[usize]) {
         let peers = self.underlay.targets(node, to);
         let replace = false;
-        self.input(node, Input::Connect { peers, replace });
+        self.input(node, MeshInput::Connect { peers, replace });
     }
 
     /// Passes an event to a peer's mesh, and handles the results.
-    pub fn input(&mut self, node: usize, input: Input) {
+    pub fn input(&mut self, node: usize, input: MeshInput) {
         P::on_input(self, node, input);
     }
 }

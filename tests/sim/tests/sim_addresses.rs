@@ -1,15 +1,17 @@
-//! Simulation of announced addresses, quick restarts, long partitions, and the cost of an idle connection.
+//! Simulation of announced addresses, quick restarts, long partitions, and the cost of an idle
+//! connection.
 
 use std::net::SocketAddr;
 
 use weave_mesh::candidates::OwnAddresses;
-use weave_mesh::core::Input;
+use weave_mesh::core::MeshInput;
 use weave_sim::test_channel::TestChannels;
 use weave_sim::{MeshWorld, Settings, name};
 
 type World = MeshWorld<TestChannels>;
 
-/// Bytes around a message: its length, TLS, and the headers of its segment and of the acknowledgement, with Ethernet.
+/// Bytes around a message: its length, TLS, and the headers of its segment and of the
+/// acknowledgement, with Ethernet.
 const OVERHEAD: u64 = 4 + 22 + 2 * 66;
 
 fn settings(seed: u64, peers: usize) -> Settings {
@@ -43,7 +45,7 @@ fn announced_addresses_reach_all_peers() {
         interfaces: addresses.iter().map(SocketAddr::ip).collect(),
         ..OwnAddresses::default()
     };
-    world.input(3, Input::OwnAddresses(own));
+    world.input(3, MeshInput::OwnAddresses(own));
     world.run_until("the announcement", 2, World::converged);
 
     assert!(
@@ -54,7 +56,8 @@ fn announced_addresses_reach_all_peers() {
     );
 }
 
-/// A bare mesh starts at version 0, as after a step of the clock, so it has to overtake its earlier record.
+/// A bare mesh starts at version 0, as after a step of the clock, so it has to overtake its earlier
+/// record.
 #[test]
 fn all_peers_around_a_hub_learn_of_a_restart_without_a_digest() {
     for seed in 0..8 {
@@ -66,7 +69,7 @@ fn all_peers_around_a_hub_learn_of_a_restart_without_a_digest() {
         let conn = world.nodes[0].mesh.connection_to(name(1)).unwrap();
         let error = weave_types::connection::ConnectionError::other("reset");
         world.crash(1);
-        world.input(0, Input::Closed { conn, error });
+        world.input(0, MeshInput::Closed { conn, error });
 
         world.restart(1, TestChannels::default(), &[0]);
         world.run_until("the new process", 5, World::converged);
@@ -92,7 +95,7 @@ fn a_long_partition_heals_within_ten_seconds() {
                 world.crash(node);
                 world.restart(node, TestChannels::default(), &[]);
                 world.nodes[node].process.mesh.restore_known_peers(known);
-                world.input(node, Input::Tick);
+                world.input(node, MeshInput::Tick);
             }
         }
 

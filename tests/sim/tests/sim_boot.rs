@@ -1,5 +1,5 @@
-//! Simulation of starting clusters that receive address requests immediately, as restart policies and service units
-//! send them after a boot.
+//! Simulation of starting clusters that receive address requests immediately, as restart policies
+//! and service units send them after a boot.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use weave_ipam::mode::InitMode;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, World as AnyWorld, node_of};
+use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, World as AnyWorld, node_of};
 
 type World = AnyWorld<Daemon>;
 
@@ -15,7 +15,7 @@ const SEEDS: u64 = 128;
 
 /// Initial targets: which peers each peer is given at launch.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Targets {
+enum TargetShape {
     Chain,
     Star,
     Tree,
@@ -24,15 +24,15 @@ enum Targets {
     Bridges,
 }
 
-const ALL_TARGETS: [Targets; 5] = [
-    Targets::Chain,
-    Targets::Star,
-    Targets::Tree,
-    Targets::Mesh,
-    Targets::Bridges,
+const ALL_TARGETS: [TargetShape; 5] = [
+    TargetShape::Chain,
+    TargetShape::Star,
+    TargetShape::Tree,
+    TargetShape::Mesh,
+    TargetShape::Bridges,
 ];
 
-impl Targets {
+impl TargetShape {
     fn targets(self, node: usize, peers: usize, rng: &mut SmallRng) -> Vec<usize> {
         match self {
             Self::Bridges if node.is_multiple_of(2) => Vec::new(),
@@ -49,14 +49,14 @@ impl Targets {
     }
 }
 
-struct Boot {
+struct BootingCluster {
     world: World,
     /// Targets of each peer.
     targets: Vec<Vec<usize>>,
 }
 
-impl Boot {
-    fn new(seed: u64, shape: Targets) -> Self {
+impl BootingCluster {
+    fn new(seed: u64, shape: TargetShape) -> Self {
         let settings = Settings {
             seed,
             peers: 2 + (seed / 5 % 6) as usize,
@@ -64,7 +64,7 @@ impl Boot {
             conn_limit: 0,
             same_short_id: false,
         };
-        let mut world = World::with_daemons(settings, |_| Launch {
+        let mut world = World::with_daemons(settings, |_| LaunchOptions {
             range: "10.32.0.0/24".parse().unwrap(),
             init: InitMode::default(),
             has_password: false,
@@ -133,25 +133,25 @@ impl Boot {
     }
 }
 
-/// Each peer except the first has another peer as its target. All are launched at the same time and receive requests
-/// immediately.
+/// Each peer except the first has another peer as its target. All are launched at the same time and
+/// receive requests immediately.
 #[test]
 fn requests_arrive_during_the_launch() {
     for seed in 0..SEEDS {
         let shape = ALL_TARGETS[seed as usize % 4];
-        let mut boot = Boot::new(seed, shape);
+        let mut boot = BootingCluster::new(seed, shape);
         boot.launch(0);
         boot.request_until_served();
     }
 }
 
-/// The first peer has an address ring and is the target of all others. It does not run in the first seconds after they
-/// are launched.
+/// The first peer has an address ring and is the target of all others. It does not run in the first
+/// seconds after they are launched.
 #[test]
 fn requests_arrive_while_the_first_peer_is_down() {
     for seed in 0..SEEDS / 2 {
         let shape = ALL_TARGETS[seed as usize % 4];
-        let mut boot = Boot::new(seed, shape);
+        let mut boot = BootingCluster::new(seed, shape);
 
         boot.world.launch(0, &[]);
         boot.world
@@ -180,7 +180,7 @@ fn requests_arrive_while_the_first_peer_is_down() {
 fn requests_arrive_when_all_peers_are_connected() {
     for seed in 0..SEEDS {
         let shape = ALL_TARGETS[seed as usize % ALL_TARGETS.len()];
-        let mut boot = Boot::new(seed, shape);
+        let mut boot = BootingCluster::new(seed, shape);
         boot.launch(0);
         while !boot.is_connected() {
             boot.world.run_for(Duration::from_millis(1));
@@ -191,7 +191,7 @@ fn requests_arrive_when_all_peers_are_connected() {
 
 /// State of a peer that returns to its cluster.
 #[derive(Debug, Clone, Copy)]
-enum Return {
+enum ReturnKind {
     /// With its saved data.
     Resumed,
     /// After `weave reset`, which transferred its addresses to another peer.
@@ -202,21 +202,21 @@ enum Return {
     Backup,
 }
 
-const RETURNS: [Return; 4] = [
-    Return::Resumed,
-    Return::Reset,
-    Return::Removed,
-    Return::Backup,
+const RETURNS: [ReturnKind; 4] = [
+    ReturnKind::Resumed,
+    ReturnKind::Reset,
+    ReturnKind::Removed,
+    ReturnKind::Backup,
 ];
 
-impl Boot {
+impl BootingCluster {
     /// Stops a peer and starts it again in the given way. It receives requests immediately.
-    fn return_to_cluster(&mut self, node: usize, how: Return) {
+    fn return_to_cluster(&mut self, node: usize, how: ReturnKind) {
         let backup = self.world.nodes[node].saved_addresses();
         self.request_until_served();
 
         let others: Vec<usize> = (0..self.world.nodes.len()).filter(|n| *n != node).collect();
-        if matches!(how, Return::Reset | Return::Removed) {
+        if matches!(how, ReturnKind::Reset | ReturnKind::Removed) {
             for id in 0..4 {
                 self.world
                     .send_request(node, ClientRequest::Release(format!("c{node}.{id}")));
@@ -224,7 +224,7 @@ impl Boot {
             self.wait_for_answers();
         }
 
-        if let Return::Reset = how {
+        if let ReturnKind::Reset = how {
             self.world.send_request(node, ClientRequest::Depart);
             self.wait_for_answers();
             self.world.run_for(Duration::from_millis(200));
@@ -232,7 +232,7 @@ impl Boot {
 
         self.world.crash(node);
         self.world.run(60);
-        if let Return::Removed = how {
+        if let ReturnKind::Removed = how {
             let successor = others[self.world.rng.random_range(0..others.len())];
             self.world
                 .send_request(successor, ClientRequest::Remove(node));
@@ -247,9 +247,9 @@ impl Boot {
         }
 
         match how {
-            Return::Reset => self.world.erase(node),
-            Return::Backup => self.world.restore_addresses(node, backup),
-            Return::Resumed | Return::Removed => {}
+            ReturnKind::Reset => self.world.erase(node),
+            ReturnKind::Backup => self.world.restore_addresses(node, backup),
+            ReturnKind::Resumed | ReturnKind::Removed => {}
         }
         self.world.launch(node, &others);
 
@@ -279,7 +279,7 @@ fn requests_arrive_when_a_peer_returns() {
     for seed in 0..SEEDS {
         let shape = ALL_TARGETS[seed as usize % 4];
         let how = RETURNS[seed as usize / 4 % 4];
-        let mut boot = Boot::new(seed, shape);
+        let mut boot = BootingCluster::new(seed, shape);
         boot.world.replay += &format!(", {how:?}");
         boot.launch(0);
         boot.request_until_served();

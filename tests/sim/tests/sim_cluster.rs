@@ -1,5 +1,5 @@
-//! Simulation of the control planes of many peers on an unreliable network, with a few seeds. `cargo xtask sim` runs
-//! larger simulations, and `cargo xtask soak` further seeds.
+//! Simulation of the control planes of many peers on an unreliable network, with a few seeds.
+//! `cargo xtask sim` runs larger simulations, and `cargo xtask soak` further seeds.
 
 use weave_sim::{Options, run};
 

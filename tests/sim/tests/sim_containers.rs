@@ -1,4 +1,5 @@
-//! The life cycle of Docker's containers, under lost events, a silent API, failed steps and crashes.
+//! The life cycle of Docker's containers, under lost events, a silent API, failed steps and
+//! crashes.
 
 use weave_sim::containers;
 

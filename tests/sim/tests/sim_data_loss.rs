@@ -1,7 +1,7 @@
 //! Simulation of hosts that lose their data while their containers run (control.md 1.11).
 
 use weave_ipam::mode::InitMode;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, World};
+use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, World};
 
 const SEEDS: u64 = 30;
 const PEERS: usize = 4;
@@ -14,8 +14,9 @@ fn launch(world: &mut World<Daemon>, node: usize) {
     world.launch(node, next.as_slice());
 }
 
-/// Returns a cluster whose daemons have crashed. Its containers have the addresses that a new ring would give out first.
-/// For some seeds host 0 has no container, and so will not notice a loss of data; for others host 1 is an observer.
+/// Returns a cluster whose daemons have crashed. Its containers have the addresses that a new ring
+/// would give out first. For some seeds host 0 has no container, and so will not notice a loss of
+/// data; for others host 1 is an observer.
 fn crashed_cluster(seed: u64) -> World<Daemon> {
     let settings = Settings {
         seed,
@@ -24,7 +25,7 @@ fn crashed_cluster(seed: u64) -> World<Daemon> {
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world = World::with_daemons(settings, |node| Launch {
+    let mut world = World::with_daemons(settings, |node| LaunchOptions {
         range: "10.32.0.0/24".parse().unwrap(),
         init: if node == 1 && seed.is_multiple_of(5) {
             InitMode::Observer
@@ -64,7 +65,8 @@ fn launch_and_allocate(world: &mut World<Daemon>, node: usize) {
     }
 }
 
-/// Checks that all requests succeed with one ring. The ledger fails a run in which an address is given out twice.
+/// Checks that all requests succeed with one ring. The ledger fails a run in which an address is
+/// given out twice.
 fn check_recovery(world: &mut World<Daemon>, granted_before: u64) {
     world.run_until("addresses", 600, |world| {
         world.ledger.all_answered()?;

@@ -1,7 +1,7 @@
 //! Simulation of a small cluster in which one disk is out of order for a long time.
 
 use weave_ipam::mode::InitMode;
-use weave_sim::{ClientRequest, Daemon, DiskHealth, Launch, Process, Settings, World, name};
+use weave_sim::{ClientRequest, Daemon, DiskHealth, LaunchOptions, Process, Settings, World, name};
 
 const PEERS: usize = 4;
 const SEEDS: u64 = 4;
@@ -15,7 +15,7 @@ fn cluster(seed: u64, health: DiskHealth) -> World<Daemon> {
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world = World::with_daemons(settings, |_| Launch {
+    let mut world = World::with_daemons(settings, |_| LaunchOptions {
         range: "10.32.0.0/24".parse().unwrap(),
         init: InitMode::Seed((0..PEERS).map(name).collect()),
         has_password: seed % 2 == 1,
@@ -53,7 +53,8 @@ fn wait_agreement(world: &mut World<Daemon>) {
     });
 }
 
-/// Changes the ring at the healthy peers for some minutes. Peer 0 has to tell its neighbours of each change.
+/// Changes the ring at the healthy peers for some minutes. Peer 0 has to tell its neighbours of
+/// each change.
 fn change_the_ring(world: &mut World<Daemon>) {
     for round in 0..150 {
         for node in 1..PEERS {

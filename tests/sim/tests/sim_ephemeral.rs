@@ -32,7 +32,8 @@ fn is_member(world: &World<Daemon>, at: usize, node: usize) -> bool {
     roster.names().contains(&name(node))
 }
 
-/// Runs until the admin has taken the guest's space over, which must not happen while the guest may use its address.
+/// Runs until the admin has taken the guest's space over, which must not happen while the guest may
+/// use its address.
 fn wait_takeover(world: &mut World<Daemon>, address: Address) {
     let end = world.now + Duration::from_secs(3 * u64::from(ABSENCE));
     while is_owner(world, 0, GUEST) {

@@ -1,6 +1,7 @@
-//! A stranger forges records on every gossip channel, and leaves. The cluster must recover by itself, and the operator
-//! must be able to change policies. Each new channel adds itself to [`Host`] and to [`forgeries`];
-//! that of multicast, which needs routes, is attacked in `sim_multicast.rs`, and that of networks in `sim_networks.rs`.
+//! A stranger forges records on every gossip channel, and leaves. The cluster must recover by
+//! itself, and the operator must be able to change policies. Each new channel adds itself to
+//! [`Host`] and to [`forgeries`]; that of multicast, which needs routes, is attacked in
+//! `sim_multicast.rs`, and that of networks in `sim_networks.rs`.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeSet;
@@ -8,19 +9,19 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use weave_ipam::allocator::{self, Allocator, Config};
-use weave_ipam::message::State;
+use weave_ipam::message::IpamStateMessage;
 use weave_ipam::mode::InitMode;
 use weave_ipam::takeover_channel::{self, TakeoverChannel, TakeoverMessage};
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
-use weave_mesh::core::Input;
+use weave_mesh::core::MeshInput;
 use weave_mesh::gossip::TOPOLOGY;
-use weave_mesh::message::{Envelope, Message};
-use weave_mesh::records::{Standing, highest_timestamp};
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
+use weave_mesh::records::{OriginStanding, highest_timestamp};
 use weave_mesh::summary::encode_topology;
 use weave_names::names::{self, Names};
 use weave_policy::document::Document;
 use weave_policy::gossip::{self as policy, PolicyChannel};
-use weave_policy::records::{Endpoint, Records};
+use weave_policy::records::{Endpoint, PolicyRecords};
 use weave_sim::{Application, MeshWorld, Settings, name};
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
@@ -53,7 +54,7 @@ impl Host {
             ipam: Allocator::new(config, None),
             takeovers: TakeoverChannel::default(),
             names: Names::new(name(node), DOMAIN),
-            policy: PolicyChannel::new(Records::restore(name(node), 0, std::iter::empty())),
+            policy: PolicyChannel::new(PolicyRecords::restore(name(node), 0, std::iter::empty())),
         }
     }
 }
@@ -111,11 +112,11 @@ fn now_ms(out: &dyn ChannelContext) -> u64 {
     out.unix_now().unsigned_abs() * 1000
 }
 
-fn standing(out: &dyn ChannelContext, host: weave_types::name::PeerName) -> Standing {
+fn standing(out: &dyn ChannelContext, host: weave_types::name::PeerName) -> OriginStanding {
     if out.is_known(host) {
-        Standing::Present
+        OriginStanding::Present
     } else {
-        Standing::Stranger
+        OriginStanding::Stranger
     }
 }
 
@@ -152,7 +153,8 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
     all.push((TOPOLOGY, encode_topology(&[summary])));
 
     let mut state =
-        State::decode(&world.act(0, |host, out| full_state(&mut host.ipam, out))).unwrap();
+        IpamStateMessage::decode(&world.act(0, |host, out| full_state(&mut host.ipam, out)))
+            .unwrap();
     for entry in &mut state.ring.as_mut().unwrap().entries {
         entry.peer = name(STRANGER);
         entry.version += 1 << 30;
@@ -183,7 +185,8 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
         |bucket: usize, endpoint| json!({"endpoints": {"bucket": bucket, "endpoints": [endpoint]}});
     let filed = |name, file| json!({"document": {"id": document(name).id, "file": file, "source": source(name)}});
 
-    // Claims to an address in the name of its owner, of the stranger, and of a host that does not exist.
+    // Claims to an address in the name of its owner, of the stranger, and of a host that does not
+    // exist.
     for (origin, version) in [(1, highest_timestamp(now)), (STRANGER, now), (9, now)] {
         record(
             origin,
@@ -192,7 +195,8 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
         );
     }
 
-    // A file that its host does not have, and versions of one document that would beat each other in a circle.
+    // A file that its host does not have, and versions of one document that would beat each other
+    // in a circle.
     record(1, now, filed("unfiled", "f"));
     for (origin, version) in [
         (10, highest_timestamp(now)),
@@ -226,7 +230,7 @@ fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> 
         let records = &host.policy.records;
         let standing = |host| {
             mesh.peer(host)
-                .map_or(Standing::Stranger, |_| Standing::Present)
+                .map_or(OriginStanding::Stranger, |_| OriginStanding::Present)
         };
         let endpoints = records.credible_endpoints(0, standing, (|_| None, None), |_| true);
         let live = host.names.entries().filter(|(_, state)| state.is_live());
@@ -298,16 +302,16 @@ fn every_channel_recovers_from_forged_records() {
 
     let conn = world.nodes[0].mesh.connection_to(name(STRANGER)).unwrap();
     for (channel, payload) in all {
-        let envelope = Envelope {
+        let envelope = GossipEnvelope {
             channel: channel.to_owned(),
             source: name(STRANGER),
             payload,
         };
         let message = match channel {
-            takeover_channel::CHANNEL => Message::Broadcast(envelope),
-            _ => Message::Gossip(envelope),
+            takeover_channel::CHANNEL => MeshMessage::Broadcast(envelope),
+            _ => MeshMessage::Gossip(envelope),
         };
-        world.input(0, Input::Received { conn, message });
+        world.input(0, MeshInput::Received { conn, message });
     }
     assert!(check(&mut world, &[]).is_err(), "the attack had no effect");
 

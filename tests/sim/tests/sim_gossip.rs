@@ -1,18 +1,19 @@
-//! Simulation of the gossip protocol between peers that reconcile their topology (compare digests instead of sending
-//! all of it), and between such peers and peers that run Weave Net 2.
+//! Simulation of the gossip protocol between peers that reconcile their topology (compare digests
+//! instead of sending all of it), and between such peers and peers that run Weave Net 2.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::time::Duration;
 
 use rand::RngExt;
-use weave_mesh::core::Input;
-use weave_mesh::message::{Envelope, Message};
+use weave_mesh::core::MeshInput;
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
 use weave_sim::test_channel::TestChannels;
-use weave_sim::{Faults, MeshWorld, Sent, Settings, Traffic, name};
+use weave_sim::{Faults, MeshWorld, SentTotals, Settings, Traffic, name};
 
 type World = MeshWorld<TestChannels>;
 
-/// Kinds of messages in the traffic statistics: tag (4 is gossip, 17 is reconciliation) and channel.
+/// Kinds of messages in the traffic statistics: tag (4 is gossip, 17 is reconciliation) and
+/// channel.
 const TOPOLOGY: (u8, &str) = (4, "topology");
 const RECONCILE: (u8, &str) = (17, "");
 
@@ -39,7 +40,7 @@ fn join(world: &mut World, from: usize) {
     }
 }
 
-fn sent_of(traffic: &Traffic, kind: (u8, &str)) -> Sent {
+fn sent_of(traffic: &Traffic, kind: (u8, &str)) -> SentTotals {
     let found = traffic.iter().find(|(k, _)| *k == kind);
     found.map(|(_, sent)| sent).unwrap_or_default()
 }
@@ -67,7 +68,7 @@ fn reconciling_peers_send_no_full_state_and_little_when_idle() {
         each < 2000,
         "{each} bytes per peer and minute without changes"
     );
-    assert_eq!(sent_of(&world.traffic, TOPOLOGY), Sent::default());
+    assert_eq!(sent_of(&world.traffic, TOPOLOGY), SentTotals::default());
     check_no_skipped(&world);
 }
 
@@ -158,7 +159,8 @@ fn meshes_settle_despite_lost_duplicated_and_reordered_messages() {
     }
 }
 
-/// Changes must spread as fast as between Weave Net peers, not only through the digests that peers exchange every 30 s.
+/// Changes must spread as fast as between Weave Net peers, not only through the digests that peers
+/// exchange every 30 s.
 #[test]
 fn topology_changes_spread_within_seconds() {
     let mut world = world(5, 30, false, |_| false);
@@ -178,8 +180,8 @@ fn topology_changes_spread_within_seconds() {
     }
 }
 
-/// All peers have reached their connection limit when a new peer arrives that knows only one of them. Later, one of the
-/// old peers restarts.
+/// All peers have reached their connection limit when a new peer arrives that knows only one of
+/// them. Later, one of the old peers restarts.
 #[test]
 fn peers_at_their_connection_limit_accept_isolated_peers() {
     for seed in 0..8 {
@@ -222,7 +224,8 @@ fn peers_at_their_connection_limit_accept_isolated_peers() {
     }
 }
 
-/// Peers with different topologies may relay messages in circles, so the number of relayed messages is limited.
+/// Peers with different topologies may relay messages in circles, so the number of relayed messages
+/// is limited.
 #[test]
 fn the_rate_of_relayed_messages_is_limited() {
     let mut world = world(7, 3, false, |_| false);
@@ -234,19 +237,19 @@ fn the_rate_of_relayed_messages_is_limited() {
     let conn = world.nodes[1].mesh.connection_to(name(0)).unwrap();
     for tick in 0..400 {
         for _ in 0..100 {
-            let envelope = Envelope {
+            let envelope = GossipEnvelope {
                 channel: "any".to_owned(),
                 source: name(0),
                 payload: vec![tick as u8; 10],
             };
             let message = if tick % 2 == 0 {
-                Message::Broadcast(envelope)
+                MeshMessage::Broadcast(envelope)
             } else {
                 let to = name(2);
                 let raw = None;
-                Message::Unicast { to, envelope, raw }
+                MeshMessage::Unicast { to, envelope, raw }
             };
-            world.input(1, Input::Received { conn, message });
+            world.input(1, MeshInput::Received { conn, message });
         }
         world.run_for(Duration::from_millis(10));
     }

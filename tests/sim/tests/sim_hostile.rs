@@ -1,4 +1,5 @@
-//! Simulation of a peer that receives invalid and contradictory input: its state must remain consistent and small.
+//! Simulation of a peer that receives invalid and contradictory input: its state must remain
+//! consistent and small.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeMap;
@@ -6,9 +7,9 @@ use std::collections::BTreeMap;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use weave_mesh::ConnId;
-use weave_mesh::core::{CompletedHandshake, Input};
-use weave_mesh::handshake::Features;
-use weave_mesh::message::{Envelope, Message};
+use weave_mesh::core::{CompletedHandshake, MeshInput};
+use weave_mesh::handshake::PeerFeatures;
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
 use weave_mesh::summary::{ConnectionSummary, PeerSummary, encode_topology};
 use weave_mesh::targets::ResolvedPeer;
 use weave_sim::test_channel::{TestChannel, TestChannels};
@@ -49,7 +50,7 @@ fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
     }
 }
 
-fn forged_message(rng: &mut SmallRng) -> Message {
+fn forged_message(rng: &mut SmallRng) -> MeshMessage {
     let summaries: Vec<PeerSummary> = (0..rng.random_range(0..4))
         .map(|_| forged_summary(rng))
         .collect();
@@ -59,36 +60,36 @@ fn forged_message(rng: &mut SmallRng) -> Message {
     }
 
     let channel = ["topology", "toy", "x", "y"][rng.random_range(0..4)].to_owned();
-    let envelope = Envelope {
+    let envelope = GossipEnvelope {
         channel,
         source: name(rng.random_range(0..20)),
         payload,
     };
 
     match rng.random_range(0..5) {
-        0 => Message::Unicast {
+        0 => MeshMessage::Unicast {
             to: name(rng.random_range(0..20)),
             envelope,
             raw: None,
         },
-        1 => Message::Broadcast(envelope),
-        2 => Message::Heartbeat,
-        _ => Message::Gossip(envelope),
+        1 => MeshMessage::Broadcast(envelope),
+        2 => MeshMessage::Heartbeat,
+        _ => MeshMessage::Gossip(envelope),
     }
 }
 
-fn forged_input(rng: &mut SmallRng) -> Input {
+fn forged_input(rng: &mut SmallRng) -> MeshInput {
     let conn = ConnId(rng.random_range(0..12));
     let target = address(rng.random_range(0..20));
 
     match rng.random_range(0..14) {
-        0 | 1 => Input::HandshakeDone(Box::new(CompletedHandshake {
+        0 | 1 => MeshInput::HandshakeDone(Box::new(CompletedHandshake {
             is_over_udp: false,
             conn,
             outbound: rng.random(),
             dialled: rng.random::<bool>().then_some(target),
             remote: target,
-            features: Features {
+            features: PeerFeatures {
                 name: name(rng.random_range(0..20)),
                 nickname: "n".repeat(rng.random_range(0..400)),
                 uid: rng.random_range(0..3),
@@ -100,16 +101,16 @@ fn forged_input(rng: &mut SmallRng) -> Input {
             },
             our_conn_id: rng.random_range(0..4),
         })),
-        2 => Input::Closed {
+        2 => MeshInput::Closed {
             conn,
             error: ConnectionError::other("closed"),
         },
-        3 => Input::DialFailed {
+        3 => MeshInput::DialFailed {
             target,
             error: ConnectionError::other("failed"),
             connected: rng.random(),
         },
-        4 => Input::Established { conn },
+        4 => MeshInput::Established { conn },
         5 => {
             let peers = vec![ResolvedPeer {
                 text: target.to_string(),
@@ -117,23 +118,23 @@ fn forged_input(rng: &mut SmallRng) -> Input {
                 port_given: rng.random(),
             }];
             if rng.random() {
-                Input::Connect {
+                MeshInput::Connect {
                     peers,
                     replace: rng.random(),
                 }
             } else {
-                Input::Tick
+                MeshInput::Tick
             }
         }
-        6 => Input::Send {
+        6 => MeshInput::Send {
             conn,
-            message: Message::OverlayControl {
+            message: MeshMessage::OverlayControl {
                 index: 0,
                 tag: 0,
                 data: Vec::new(),
             },
         },
-        _ => Input::Received {
+        _ => MeshInput::Received {
             conn,
             message: forged_message(rng),
         },
@@ -219,7 +220,7 @@ fn false_input_does_not_corrupt_the_state() {
             }
 
             node.mesh
-                .handle(world.now, unix_time, Input::Tick, &mut node.app);
+                .handle(world.now, unix_time, MeshInput::Tick, &mut node.app);
             check_consistent(&mut world);
         }
     }

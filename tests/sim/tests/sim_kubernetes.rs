@@ -2,7 +2,7 @@
 
 use weave_ipam::mode::InitMode;
 use weave_node::NodeList;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, address, name};
+use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, World, address, name};
 
 const ALL: [usize; 4] = [0, 1, 2, 3];
 /// Node that is deleted, and the others.
@@ -18,7 +18,7 @@ fn launch(seed: u64, has_password: bool) -> World<Daemon> {
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world = World::with_daemons(settings, |_| Launch {
+    let mut world = World::with_daemons(settings, |_| LaunchOptions {
         range: "10.32.0.0/24".parse().unwrap(),
         init: InitMode::Seed(vec![name(0)]),
         has_password,

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use serde_json::json;
 use weave_membership::members::Members;
-use weave_names::authority::{Authority, Refusal};
-use weave_names::entry::{Id, NameScope, Tags};
-use weave_names::zone::{Answer, SharedZone};
-use weave_networks::Request;
+use weave_names::authority::{NameAuthority, NameRefusal};
+use weave_names::entry::{DnsEntryId, EntryTags, NameScope};
+use weave_names::zone::{SharedZone, ZoneAnswer};
+use weave_networks::NetworkRequest;
 use weave_sim::{ClientRequest, Daemon, World, name};
 use weave_types::address::Cidr;
-use weave_types::network::{Entry, Holder, NetworkSpec, Networks, State};
+use weave_types::network::{NetworkEntry, NetworkHolder, NetworkSpec, NetworkStanding, Networks};
 
 fn create_network(world: &mut World<Daemon>) -> Cidr {
     let subnet = "10.40.1.0/24".parse().unwrap();
@@ -24,7 +24,7 @@ fn create_network(world: &mut World<Daemon>) -> Cidr {
     };
     world.send_request(
         0,
-        ClientRequest::Network(Request::Hold(spec, Holder::User, Vec::new())),
+        ClientRequest::Network(NetworkRequest::Hold(spec, NetworkHolder::User, Vec::new())),
     );
     world.run(5);
     subnet
@@ -167,14 +167,14 @@ fn a_member_keeps_a_reserve_while_the_admin_is_down() {
 fn a_name_outside_the_domain_does_not_count() {
     const DOMAIN: &str = "weave.local.";
     let world = World::with_ephemeral_token(1, 0);
-    let authority = Authority {
+    let authority = NameAuthority {
         members: Arc::new(Members::new(world.nodes[0].saved_credentials().unwrap())),
         allowed: world.nodes[0].allowed.clone().unwrap(),
     };
 
     let (own, _) = world.ledger.addresses_owned_at(1).next().unwrap();
     let check = |hostname| {
-        let id = Id::new(
+        let id = DnsEntryId::new(
             &NameScope::Plain.mark("c"),
             name(1),
             Ipv4Addr::from(own).into(),
@@ -190,11 +190,12 @@ fn a_name_outside_the_domain_does_not_count() {
         "notweave.local.",
         DOMAIN,
     ] {
-        assert_eq!(check(hostname), Err(Refusal::Never), "{hostname}");
+        assert_eq!(check(hostname), Err(NameRefusal::Never), "{hostname}");
     }
 }
 
-/// Asks the admin to limit host 3 to one project, and returns whether the host has a scope afterwards.
+/// Asks the admin to limit host 3 to one project, and returns whether the host has a scope
+/// afterwards.
 fn narrow_scope(world: &mut World<Daemon>) -> bool {
     let scope = json!({"grant": {"host": "host3", "projects": ["wiki"]}});
     world.send_request(0, ClientRequest::Trust(scope.to_string()));
@@ -243,21 +244,21 @@ fn replicas_on_a_host_with_a_scope_count_for_their_network_but_hide_no_project()
     let members = Members::new(world.nodes[0].saved_credentials().unwrap());
     assert!(members.get(name(1)).unwrap().has_scope());
 
-    let replica = |host: u8, project, network: &str, subnet: u8| Answer {
+    let replica = |host: u8, project, network: &str, subnet: u8| ZoneAnswer {
         addr: Some(Ipv4Addr::new(10, 40, subnet, host + 1)),
         ipv6: None,
         origin: name(host.into()),
         local: host == 0,
         reachable: true,
         scope: NameScope::of(project),
-        tags: Tags::of(&format!("#ns=#net={network},10.40.{subnet}.0/24")).unwrap(),
+        tags: EntryTags::of(&format!("#ns=#net={network},10.40.{subnet}.0/24")).unwrap(),
     };
     let own = replica(0, "store1", "back", 1);
     let neighbour = replica(1, "wiki", "back", 1);
     let impostor = replica(1, "wiki", "store1", 2);
-    let networks = [&own, &impostor].map(|answer| Entry {
+    let networks = [&own, &impostor].map(|answer| NetworkEntry {
         network: answer.tags.network.as_deref().unwrap().clone(),
-        state: State::Active,
+        state: NetworkStanding::Active,
         created: 0,
         users: Vec::new(),
         local: BTreeSet::new(),

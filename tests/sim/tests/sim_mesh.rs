@@ -1,4 +1,5 @@
-//! Simulation of the mesh: discovery, connection limits, restarts, partitions and gossip, with many seeds.
+//! Simulation of the mesh: discovery, connection limits, restarts, partitions and gossip, with many
+//! seeds.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeSet;
@@ -27,7 +28,8 @@ fn world(settings: Settings) -> World {
     World::new(settings, |_| TestChannels::default())
 }
 
-/// Connects the peers in a random tree with some additional connections. Returns the targets of each peer.
+/// Connects the peers in a random tree with some additional connections. Returns the targets of
+/// each peer.
 fn connect_sparsely(world: &mut World) -> Vec<Vec<usize>> {
     let mut dials = vec![Vec::new(); world.nodes.len()];
     let mut order: Vec<usize> = (0..world.nodes.len()).collect();
@@ -132,7 +134,8 @@ fn sparse_meshes_settle_without_discovery() {
     }
 }
 
-/// The first peers must not use all their connections among themselves: later and restarted peers must be able to join.
+/// The first peers must not use all their connections among themselves: later and restarted peers
+/// must be able to join.
 #[test]
 fn connection_limits_are_kept_without_isolating_peers() {
     for seed in 0..6 {
@@ -201,7 +204,8 @@ fn restarted_peers_rejoin_the_mesh() {
     }
 }
 
-/// Other peers remember a higher version of the restarted peer's entry than it would reach by itself.
+/// Other peers remember a higher version of the restarted peer's entry than it would reach by
+/// itself.
 #[test]
 fn a_restarted_peer_replaces_its_remembered_topology_entry() {
     for seed in 0..8 {

@@ -1,5 +1,5 @@
-//! The channel of multicast groups in a line of peers: what each neighbour needs, with peers that lack the channel, forged
-//! records, and full tables.
+//! The channel of multicast groups in a line of peers: what each neighbour needs, with peers that
+//! lack the channel, forged records, and full tables.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::net::Ipv4Addr;
@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use serde_json::json;
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
-use weave_mesh::core::Input;
-use weave_mesh::message::{Envelope, Message};
-use weave_node::multicast::{CHANNEL, Filters, Groups, LIMITS, Multicast};
+use weave_mesh::core::MeshInput;
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
+use weave_node::multicast::{CHANNEL, Filters, Groups, LIMITS, MulticastChannel};
 use weave_sim::{Application, MeshWorld, Settings, name};
 
 /// Peer that has the channel, or only relays it, as Weave Net and earlier versions do.
 #[derive(Default)]
 struct Host {
-    channel: Option<Multicast>,
+    channel: Option<MulticastChannel>,
     filters: Filters,
 }
 
@@ -57,7 +57,7 @@ fn uid(world: &World, node: usize) -> u64 {
 }
 
 fn listen(world: &mut World, node: usize, groups: Groups) {
-    let fresh = Multicast::new(name(node), uid(world, node));
+    let fresh = MulticastChannel::new(name(node), uid(world, node));
     world.act(node, |host, out| {
         host.channel.get_or_insert(fresh).listen(out, Some(groups))
     });
@@ -123,7 +123,8 @@ fn a_neighbour_needs_the_groups_of_the_peers_behind_it() {
     listen(&mut world, 3, groups([7]));
     wait_sends(&mut world, 1, (0, 1), Some(&[1, 2, 7]));
 
-    // The last peer returns as a version without the channel, before the others have forgotten its record.
+    // The last peer returns as a version without the channel, before the others have forgotten its
+    // record.
     world.crash(3);
     world.restart(3, Host::default(), &[2]);
     world.run(60);
@@ -144,14 +145,14 @@ fn the_owner_corrects_a_forged_record() {
     ] {
         let record =
             json!({"peer": name(3), "uid": uid(&world, 3), "version": version, "groups": []});
-        let message = Message::Gossip(Envelope {
+        let message = MeshMessage::Gossip(GossipEnvelope {
             channel: CHANNEL.to_owned(),
             source: name(1),
             payload: record.to_string().into_bytes(),
         });
 
         let conn = world.nodes[0].mesh.connection_to(name(1)).unwrap();
-        world.input(0, Input::Received { conn, message });
+        world.input(0, MeshInput::Received { conn, message });
         assert_eq!(
             filters(&mut world, 0)[&name(1)].1,
             groups([1, 2]),

@@ -1,5 +1,5 @@
-//! Simulation of WeaveDNS on many peers: which names each peer knows after additions, deletions, crashes and
-//! partitions.
+//! Simulation of WeaveDNS on many peers: which names each peer knows after additions, deletions,
+//! crashes and partitions.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeSet;
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rand::RngExt;
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
-use weave_names::entry::Id;
-use weave_names::names::{CHANNEL, Filter, Names, TOMBSTONE_LIFE};
+use weave_names::entry::DnsEntryId;
+use weave_names::names::{CHANNEL, NameFilter, Names, TOMBSTONE_LIFE};
 use weave_sim::{Application, Faults, MeshWorld, Settings, name, node_of};
 
 const DOMAIN: &str = "weave.local.";
@@ -85,9 +85,9 @@ fn add(world: &mut World, model: &mut Model, node: usize, what: &str) {
 }
 
 fn delete(world: &mut World, model: &mut Model, node: usize, what: &str) {
-    let filter = Filter {
+    let filter = NameFilter {
         name: Some(what.to_owned()),
-        ..Filter::default()
+        ..NameFilter::default()
     };
     world.act(node, |dns, out| dns.names.remove(out, &filter));
     model.remove(&(node, format!("{what}.{DOMAIN}")));
@@ -109,7 +109,7 @@ fn check_names(world: &World, model: &Model) -> Result<(), String> {
             .entries()
             .filter(|(_, state)| state.is_live())
             .map(|(id, _)| id)
-            .map(|id: &Id| (node_of(id.origin()), id.hostname().to_owned()))
+            .map(|id: &DnsEntryId| (node_of(id.origin()), id.hostname().to_owned()))
             .collect();
 
         if live != expected {
@@ -129,16 +129,16 @@ fn wait_names(world: &mut World, model: &Model, what: &str, limit: u64) {
 #[test]
 fn names_converge_after_crashes_partitions_and_deletions() {
     for seed in 0..6 {
-        // Depending on the seed, no peer, a third of the peers, or all of them use the gossip protocol of Weave Net
-        // peers.
+        // Depending on the seed, no peer, a third of the peers, or all of them use the gossip
+        // protocol of Weave Net peers.
         let (mut world, mut model) = world(seed, 9, |n| match seed % 3 {
             0 => false,
             1 => n % 3 == 0,
             _ => true,
         });
         for node in 0..9 {
-            // All clocks are wrong. With Weave Net peers the error must be small, because it extends the life of
-            // tombstones (records of deleted names).
+            // All clocks are wrong. With Weave Net peers the error must be small, because it
+            // extends the life of tombstones (records of deleted names).
             let most = if seed % 3 == 0 { 3600 } else { 100 };
             world.nodes[node].skew = (seed as i64 - 3) * (node as i64 % 3) * most;
             add(&mut world, &mut model, node, "same");
@@ -205,7 +205,8 @@ fn names_converge_after_crashes_partitions_and_deletions() {
     }
 }
 
-/// Changes must spread quickly over many hops, not only through the digests that peers exchange every 30 s.
+/// Changes must spread quickly over many hops, not only through the digests that peers exchange
+/// every 30 s.
 #[test]
 fn changes_of_names_spread_within_seconds() {
     for (seed, with_weave_net) in [(1, false), (3, true)] {

@@ -1,4 +1,5 @@
-//! Simulation of named networks (control.md 11). The ledger fails any run in which an address is given twice.
+//! Simulation of named networks (control.md 11). The ledger fails any run in which an address is
+//! given twice.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,14 +8,14 @@ use rand::RngExt as _;
 use serde_json::json;
 use weave_ipam::mode::InitMode;
 use weave_membership::roster::Hex;
-use weave_mesh::core::Input;
-use weave_mesh::message::{Envelope, Message};
-use weave_networks::{CHANNEL, Request};
+use weave_mesh::core::MeshInput;
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
+use weave_networks::{CHANNEL, NetworkRequest};
 use weave_node::TrustRequest;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, Stall, World, name};
+use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, Stall, World, name};
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::name::PeerName;
-use weave_types::network::{Holder, Network, NetworkSpec, State, halves};
+use weave_types::network::{Network, NetworkHolder, NetworkSpec, NetworkStanding, halves};
 use weave_types::routes::Route;
 
 const RANGE: &str = "10.32.0.0/12";
@@ -36,7 +37,7 @@ impl Cluster {
             conn_limit: 0,
             same_short_id: false,
         };
-        let mut world = World::with_daemons(settings, |_| Launch {
+        let mut world = World::with_daemons(settings, |_| LaunchOptions {
             range,
             init: InitMode::Seed(vec![name(0)]),
             has_password: false,
@@ -52,7 +53,8 @@ impl Cluster {
         Self(world)
     }
 
-    /// Starts a cluster with host keys, whose first host is the admin. As after a migration, the default subnet is the whole range.
+    /// Starts a cluster with host keys, whose first host is the admin. As after a migration, the
+    /// default subnet is the whole range.
     fn migrated(seed: u64, peers: usize) -> Self {
         let mut world = World::with_members(seed, (peers, 0), 32);
         for node in 0..peers {
@@ -73,7 +75,7 @@ impl Cluster {
         inside.map(|(_, owner)| *owner).collect()
     }
 
-    fn ask(&mut self, node: usize, request: Request) {
+    fn ask(&mut self, node: usize, request: NetworkRequest) {
         self.0.send_request(node, ClientRequest::Network(request));
     }
 
@@ -84,11 +86,14 @@ impl Cluster {
             internal: None,
             gateway: weave_types::network::GatewayChoice::NoneIfNew,
         };
-        self.ask(node, Request::Hold(spec, Holder::User, Vec::new()));
+        self.ask(
+            node,
+            NetworkRequest::Hold(spec, NetworkHolder::User, Vec::new()),
+        );
     }
 
     fn remove(&mut self, node: usize, name: &str) {
-        self.ask(node, Request::Remove(name.parse().unwrap()));
+        self.ask(node, NetworkRequest::Remove(name.parse().unwrap()));
     }
 
     /// Allocates an address on a network, for a container that is called like the network.
@@ -122,7 +127,7 @@ impl Cluster {
     }
 
     /// Waits until all running hosts have the same table, and returns it.
-    fn agree(&mut self) -> Vec<(Network, State)> {
+    fn agree(&mut self) -> Vec<(Network, NetworkStanding)> {
         self.0.run(2);
         let hosts = self.0.running_nodes();
         self.0.run_until("one table", 1200, |world| {
@@ -136,18 +141,18 @@ impl Cluster {
         table(&self.0, hosts[0])
     }
 
-    fn conflicts(&mut self) -> Vec<(String, State)> {
+    fn conflicts(&mut self) -> Vec<(String, NetworkStanding)> {
         let conflicts = self
             .agree()
             .into_iter()
-            .filter(|(_, state)| *state != State::Active);
+            .filter(|(_, state)| *state != NetworkStanding::Active);
         conflicts
             .map(|(network, state)| (network.name.to_string(), state))
             .collect()
     }
 }
 
-fn table(world: &World<Daemon>, node: usize) -> Vec<(Network, State)> {
+fn table(world: &World<Daemon>, node: usize) -> Vec<(Network, NetworkStanding)> {
     let networks = world.nodes[node].node().networks();
     networks
         .all()
@@ -233,7 +238,7 @@ fn a_name_from_both_sides_of_a_partition_is_one_network_once_its_containers_are_
         cluster.0.partition(|_| 0);
         assert_eq!(
             cluster.conflicts(),
-            [("both".to_owned(), State::Superseded)]
+            [("both".to_owned(), NetworkStanding::Superseded)]
         );
 
         cluster.detach(2, "both");
@@ -275,13 +280,14 @@ fn subnets_never_overlap_whatever_hosts_do_in_partitions() {
         assert!(
             conflicts
                 .iter()
-                .all(|(_, state)| *state == State::Superseded),
+                .all(|(_, state)| *state == NetworkStanding::Superseded),
             "seed {seed}: {conflicts:?}"
         );
     }
 }
 
-/// An admin signs for the addresses outside the allocation range only after it has heard from all its neighbours.
+/// An admin signs for the addresses outside the allocation range only after it has heard from all
+/// its neighbours.
 #[test]
 fn a_network_can_be_created_right_after_the_lock() {
     for subnet in [None, Some(EXTERNAL)] {
@@ -292,7 +298,7 @@ fn a_network_can_be_created_right_after_the_lock() {
             conn_limit: 0,
             same_short_id: false,
         };
-        let mut world = World::with_daemons(settings, |_| Launch {
+        let mut world = World::with_daemons(settings, |_| LaunchOptions {
             range: RANGE.parse().unwrap(),
             init: InitMode::Seed(vec![name(0), name(1)]),
             has_password: true,
@@ -423,7 +429,7 @@ fn forged_records_do_no_lasting_harm() {
     // Host 1 has no record yet, and host 9 does not exist.
     for (host, version) in [(2, 1_u64 << 62), (2, 1 << 63), (1, u64::MAX), (9, 1)] {
         let record = json!({"peer": name(host), "nickname": "", "version": version, "uses": uses, "occupied": []});
-        let message = Message::Gossip(Envelope {
+        let message = MeshMessage::Gossip(GossipEnvelope {
             channel: CHANNEL.to_owned(),
             source: name(1),
             payload: record.to_string().into_bytes(),
@@ -434,7 +440,7 @@ fn forged_records_do_no_lasting_harm() {
             .mesh()
             .connection_to(name(1))
             .unwrap();
-        cluster.0.input(0, Input::Received { conn, message });
+        cluster.0.input(0, MeshInput::Received { conn, message });
         assert_eq!(cluster.agree(), real);
     }
 }
@@ -540,7 +546,10 @@ fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
         device: "vpn0".to_owned(),
         is_on_link: false,
     };
-    cluster.ask(2, Request::Hold(spec, Holder::User, vec![route]));
+    cluster.ask(
+        2,
+        NetworkRequest::Hold(spec, NetworkHolder::User, vec![route]),
+    );
     assert!(cluster.refusals().contains("172.22.0.0/16 through vpn0"));
 
     cluster.create(0, "mail", Some(EXTERNAL));

@@ -1,4 +1,5 @@
-//! Simulation of the paths between two hosts, judged by the pings that arrive and by the packets that have carried them.
+//! Simulation of the paths between two hosts, judged by the pings that arrive and by the packets
+//! that have carried them.
 
 mod nat;
 mod net;
@@ -9,17 +10,17 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rand::seq::IndexedRandom;
-use weave_sim::{Interface, Nat, Path, Protocol, Stall};
+use weave_sim::{FramePath, Interface, Nat, Protocol, Stall};
 
-use net::{A, B, BYPASS, ESP, HUB, NAT_T, Net, RELAY, SLEEVE, Security, TCP, VXLAN};
+use net::{A, B, BYPASS, ESP, HUB, NAT_T, PingNetwork, RELAY, SLEEVE, Security, TCP, VXLAN};
 
 /// Blocks one transport after another, and opens them again in reverse.
-fn fall_back_and_return(mut net: Net, order: &[Path]) {
+fn fall_back_and_return(mut net: PingNetwork, order: &[FramePath]) {
     let protocols: Vec<_> = order
         .iter()
         .filter_map(|path| match path {
-            Path::Direct(protocol) => Some(*protocol),
-            Path::Relay(_) => None,
+            FramePath::Direct(protocol) => Some(*protocol),
+            FramePath::Relay(_) => None,
         })
         .collect();
     net.start();
@@ -43,14 +44,14 @@ fn fall_back_and_return(mut net: Net, order: &[Path]) {
 #[test]
 fn an_unencrypted_pair_falls_back_in_order_and_returns() {
     fall_back_and_return(
-        Net::new(0, 2, Security::Open),
+        PingNetwork::new(0, 2, Security::Open),
         &[BYPASS, VXLAN, SLEEVE, TCP],
     );
 }
 
 #[test]
 fn an_encrypted_pair_falls_back_in_order_and_returns() {
-    let mut net = Net::new(0, 3, Security::Password);
+    let mut net = PingNetwork::new(0, 3, Security::Password);
     net.set_delay([A, HUB], 100);
     fall_back_and_return(net, &[ESP, NAT_T, SLEEVE, TCP, RELAY]);
 }
@@ -59,7 +60,7 @@ fn an_encrypted_pair_falls_back_in_order_and_returns() {
 fn a_path_that_is_blocked_in_one_direction_is_left() {
     for path in [BYPASS, ESP, NAT_T] {
         for (from, to) in [(A, B), (B, A)] {
-            let mut net = Net::on(1, path);
+            let mut net = PingNetwork::on(1, path);
             net.note(&format!("fast path blocked from {from} to {to}"));
             net.world.underlay.block(from, to, &Protocol::FAST_PATH);
             net.recover(2);
@@ -74,7 +75,7 @@ fn a_path_that_is_blocked_in_one_direction_is_left() {
 #[test]
 fn a_slow_vpn_gives_way_to_a_quick_path() {
     for path in [ESP, NAT_T] {
-        let mut net = Net::leading_to(2, path);
+        let mut net = PingNetwork::leading_to(2, path);
         for node in [A, B, HUB] {
             net.world.underlay.join_vpn(node);
         }
@@ -97,7 +98,7 @@ fn a_slow_vpn_gives_way_to_a_quick_path() {
 
 #[test]
 fn an_untried_address_takes_over_from_a_dead_link() {
-    let mut net = Net::new(2, 2, Security::Password);
+    let mut net = PingNetwork::new(2, 2, Security::Password);
     net.set_delay([A, B], 1);
     for node in [A, B] {
         net.world.underlay.join_vpn(node);
@@ -111,7 +112,7 @@ fn an_untried_address_takes_over_from_a_dead_link() {
 
 #[test]
 fn a_connection_that_only_one_end_has_lost_delays_no_session() {
-    let mut net = Net::on(2, ESP);
+    let mut net = PingNetwork::on(2, ESP);
     net.block(&Protocol::ALL);
     net.world.power_off(A);
     net.launch(A);
@@ -120,7 +121,7 @@ fn a_connection_that_only_one_end_has_lost_delays_no_session() {
 
 #[test]
 fn a_lossy_path_gives_way_to_a_relay() {
-    let mut net = Net::on(3, NAT_T);
+    let mut net = PingNetwork::on(3, NAT_T);
     net.shape([A, B], Interface::Primary, |link| link.loss_percent = 30);
     net.send(90);
     net.hold(RELAY, 60);
@@ -131,22 +132,22 @@ fn a_lossy_path_gives_way_to_a_relay() {
 #[test]
 fn the_nearer_of_two_relays_is_used_until_it_dies() {
     for (near, far) in [(2, 3), (3, 2)] {
-        let mut net = Net::behind(4, 4, [Nat::PortChanging; 2]);
+        let mut net = PingNetwork::behind(4, 4, [Nat::PortChanging; 2]);
         // Only a measurement from end to end shows this to the other host.
         net.set_delay([B, far], 80);
         net.start();
-        net.reach(Path::Relay(near), 30);
-        net.hold(Path::Relay(near), 30);
+        net.reach(FramePath::Relay(near), 30);
+        net.hold(FramePath::Relay(near), 30);
 
         net.world.power_off(near);
-        net.reach(Path::Relay(far), 4);
+        net.reach(FramePath::Relay(far), 4);
     }
 }
 
 #[test]
 fn jitter_moves_no_traffic() {
     for path in [BYPASS, ESP, NAT_T, SLEEVE] {
-        let mut net = Net::on(5, path);
+        let mut net = PingNetwork::on(5, path);
         for hosts in [[A, B], [A, HUB], [B, HUB]] {
             net.shape(hosts, Interface::Primary, |link| {
                 link.jitter = Duration::from_millis(40)
@@ -159,7 +160,7 @@ fn jitter_moves_no_traffic() {
 #[test]
 fn loss_on_all_paths_causes_no_flapping() {
     for path in [BYPASS, ESP, NAT_T, SLEEVE] {
-        let mut net = Net::on(6, path);
+        let mut net = PingNetwork::on(6, path);
         for hosts in [[A, B], [A, HUB], [B, HUB]] {
             net.shape(hosts, Interface::Primary, |link| link.loss_percent = 10);
         }
@@ -172,7 +173,8 @@ fn loss_on_all_paths_causes_no_flapping() {
         let answered = taken.len();
         taken.dedup_by_key(|(_, paths)| *paths);
 
-        // Losses in a row do happen, so each end may leave and return once. The links pass 81 % of the pings.
+        // Losses in a row do happen, so each end may leave and return once. The links pass 81 % of
+        // the pings.
         if taken.len() > 5 || answered < sent.len() * 3 / 4 {
             net.fail(&format!(
                 "{answered} of {} pings were answered, by {taken:?}",
@@ -190,7 +192,7 @@ fn a_stalled_daemon_causes_no_fallback() {
         (NAT_T, Stall::Paused),
         (SLEEVE, Stall::Busy),
     ] {
-        let mut net = Net::on(7, path);
+        let mut net = PingNetwork::on(7, path);
         for (node, seconds) in [(A, 1), (B, 1), (A, 20), (B, 20)] {
             net.note(&format!("host {node} is {stall:?}"));
             net.world.stall(node, stall);
@@ -205,7 +207,7 @@ fn a_stalled_daemon_causes_no_fallback() {
 #[test]
 fn an_mtu_black_hole_is_found_and_its_end_too() {
     for path in [BYPASS, ESP, NAT_T, SLEEVE] {
-        let mut net = Net::on(8, path);
+        let mut net = PingNetwork::on(8, path);
         net.len = 1400;
         net.until("long packets", 10, |echo| echo.len == 1400);
 
@@ -226,7 +228,7 @@ fn an_mtu_black_hole_is_found_and_its_end_too() {
 #[test]
 fn probes_of_an_idle_pair_are_cheap() {
     for path in [BYPASS, ESP, NAT_T, SLEEVE] {
-        let mut net = Net::on(9, path);
+        let mut net = PingNetwork::on(9, path);
         net.world.run(600);
         net.limit_probes(27, |net| net.world.run(1200));
         net.hold(path, 1);
@@ -236,7 +238,7 @@ fn probes_of_an_idle_pair_are_cheap() {
 #[test]
 fn probes_beside_one_ping_a_second_are_cheap() {
     for path in [BYPASS, ESP, NAT_T, SLEEVE, RELAY] {
-        let mut net = Net::on(10, path);
+        let mut net = PingNetwork::on(10, path);
         net.interval = Duration::from_secs(1);
         net.send(300);
         net.limit_probes(150, |net| net.hold(path, 600));
@@ -244,7 +246,7 @@ fn probes_beside_one_ping_a_second_are_cheap() {
 }
 
 /// Returns the number of probes and replies that host A has sent to host B on the fast path.
-fn fast_path_probes(net: &Net) -> u64 {
+fn fast_path_probes(net: &PingNetwork) -> u64 {
     net.world
         .probes(A, B, |_, protocol| Protocol::FAST_PATH.contains(&protocol))
         .messages
@@ -253,7 +255,7 @@ fn fast_path_probes(net: &Net) -> u64 {
 #[test]
 fn blocked_paths_back_off_but_are_not_given_up() {
     for path in [BYPASS, ESP] {
-        let mut net = Net::on(11, path);
+        let mut net = PingNetwork::on(11, path);
         net.block(&Protocol::FAST_PATH);
         net.reach(SLEEVE, 5);
         net.world.run(600);
@@ -273,7 +275,7 @@ fn blocked_paths_back_off_but_are_not_given_up() {
 }
 
 /// Does one random harm to a cluster of four hosts.
-fn disturb(net: &mut Net) {
+fn disturb(net: &mut PingNetwork) {
     let rng = &mut net.world.rng;
     let node = rng.random_range(0..4_usize);
     let other = (node + rng.random_range(1..4_usize)) % 4;
@@ -318,7 +320,7 @@ fn disturb(net: &mut Net) {
 #[test]
 fn paths_converge_after_random_faults() {
     for seed in 0..8 {
-        let mut net = Net::new(seed, 4, Security::Password);
+        let mut net = PingNetwork::new(seed, 4, Security::Password);
         for node in [A, B] {
             let nat = *[Nat::Filtering, Nat::Masquerade, Nat::OneToOne]
                 .choose(&mut net.world.rng)

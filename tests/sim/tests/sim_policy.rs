@@ -1,4 +1,5 @@
-//! Simulation of the wait for other hosts when a container is attached, and of reused addresses (control.md 6.4).
+//! Simulation of the wait for other hosts when a container is attached, and of reused addresses
+//! (control.md 6.4).
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use weave_ipam::mode::InitMode;
 use weave_ipam::operations::EXPOSE;
 use weave_policy::gossip::CHANNEL;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, Stall, World, name};
+use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, Stall, World, name};
 use weave_types::address::Address;
 
 const HOSTS: usize = 6;
@@ -28,7 +29,7 @@ fn cluster(seed: u64, documents: &[&str]) -> World<Daemon> {
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world = World::with_daemons(settings, |_| Launch {
+    let mut world = World::with_daemons(settings, |_| LaunchOptions {
         range: "10.32.0.0/12".parse().unwrap(),
         init: InitMode::Seed(vec![name(0)]),
         has_password: false,
@@ -101,7 +102,8 @@ fn release(world: &mut World<Daemon>, node: usize, container: &str) {
     world.send_request(node, ClientRequest::Release(container.to_owned()));
 }
 
-/// Returns a cluster in which the server's host has stopped listening while `client` ran on host `node`, and has ended since.
+/// Returns a cluster in which the server's host has stopped listening while `client` ran on host
+/// `node`, and has ended since.
 fn with_stale_host(seed: u64, node: usize) -> World<Daemon> {
     let mut world = cluster(seed, &["server-from-client", "other-from-nobody"]);
     world.attach(5, "bystander", address(5));
@@ -119,7 +121,8 @@ fn succeed_client(world: &mut World<Daemon>, container: &str) -> Vec<String> {
     world.ledger.warnings.clone()
 }
 
-/// Returns whether host 0 lets the holder of the client's address connect to the container of a host.
+/// Returns whether host 0 lets the holder of the client's address connect to the container of a
+/// host.
 fn may_send(world: &World<Daemon>, node: usize) -> bool {
     world.enforced_egress(0, [address(11), address(node as u8)], 80)
 }

@@ -8,20 +8,21 @@ use std::path::Path;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 use weave_membership::members::Members;
-use weave_membership::roster::setting::Setting;
-use weave_membership::roster::token::Token;
-use weave_membership::roster::{Credentials, Hex, Purpose};
-use weave_mesh::core::Input;
+use weave_membership::roster::setting::ClusterSetting;
+use weave_membership::roster::token::JoinToken;
+use weave_membership::roster::{Credentials, Hex, SignaturePurpose};
+use weave_mesh::core::MeshInput;
 use weave_mesh::handshake::DIALECT;
 use weave_mesh::host_records;
-use weave_mesh::message::{Envelope, Message};
-use weave_mesh::signing::Subject;
-use weave_networks::Request;
-use weave_node::{Output, Save};
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
+use weave_mesh::signing::SignedSubject;
+use weave_networks::NetworkRequest;
+use weave_node::{NodeOutput, Save};
 use weave_sim::{ClientRequest, Daemon, Process as _, World, name};
-use weave_types::network::{Holder, NetworkSpec};
+use weave_types::network::{NetworkHolder, NetworkSpec};
 
-/// Returns a cluster in which only the admin runs, and host 1 has nothing but its key and the first roster.
+/// Returns a cluster in which only the admin runs, and host 1 has nothing but its key and the first
+/// roster.
 fn cluster() -> World<Daemon> {
     let mut world = World::with_members(1, (3, 0), 32);
     let credentials = world.nodes[1].saved_credentials().unwrap();
@@ -32,13 +33,13 @@ fn cluster() -> World<Daemon> {
     world
 }
 
-fn token() -> Token {
-    Token {
+fn token() -> JoinToken {
+    JoinToken {
         cluster: Hex([1; 16]),
         issuer: Hex([2; 16]),
         secret: Hex([3; 16]),
         addresses: vec!["192.0.2.1:7000".to_owned()],
-        settings: vec![Setting::Port(7000)],
+        settings: vec![ClusterSetting::Port(7000)],
     }
 }
 
@@ -58,7 +59,11 @@ fn record() -> Value {
         ClientRequest::Trust(json!({"grant": {"host": "host1", "projects": ["shop"]}}).to_string()),
         ClientRequest::NameAddress("web".to_owned(), address),
         ClientRequest::Document("guard".to_owned(), Some(80)),
-        ClientRequest::Network(Request::Hold(network, Holder::User, Vec::new())),
+        ClientRequest::Network(NetworkRequest::Hold(
+            network,
+            NetworkHolder::User,
+            Vec::new(),
+        )),
     ] {
         world.send_request(0, request);
         world.run(20);
@@ -106,7 +111,7 @@ fn the_recorded_sample_of_this_protocol_version_is_understood() {
     let saved: String = outputs
         .iter()
         .filter_map(|output| match output {
-            Output::Save(Save::Updates(updates)) => Some(json!(updates).to_string()),
+            NodeOutput::Save(Save::Updates(updates)) => Some(json!(updates).to_string()),
             _ => None,
         })
         .collect();
@@ -121,7 +126,7 @@ fn an_unknown_field_voids_only_a_record_that_gives_rights() {
     let admin = world.nodes[0].saved_credentials().unwrap();
     let key = world.nodes[1].saved_credentials().unwrap().key.public();
     let counts = |record: &Value| {
-        let line = admin.key.sign(Purpose::Roster, record);
+        let line = admin.key.sign(SignaturePurpose::Roster, record);
         admin.roster.with(std::iter::once(line.as_str())).is_some()
     };
 
@@ -164,25 +169,26 @@ fn later(mut object: Value) -> Value {
     object
 }
 
-/// Has host 1 receive a line from host 0, as gossip or as a unicast. Returns what host 1 sends then.
+/// Has host 1 receive a line from host 0, as gossip or as a unicast. Returns what host 1 sends
+/// then.
 fn reaction(world: &mut World<Daemon>, channel: &str, to: Option<usize>, line: &str) -> String {
-    let envelope = Envelope {
+    let envelope = GossipEnvelope {
         channel: channel.to_owned(),
         source: name(0),
         payload: line.into(),
     };
     let message = match to.map(name) {
-        Some(to) => Message::Unicast {
+        Some(to) => MeshMessage::Unicast {
             to,
             envelope,
             raw: None,
         },
-        None => Message::Gossip(envelope),
+        None => MeshMessage::Gossip(envelope),
     };
 
     world.nodes[1].transcript = Some(Vec::new());
     let conn = world.nodes[1].node().mesh().connection_to(name(0)).unwrap();
-    world.input(1, Input::Received { conn, message });
+    world.input(1, MeshInput::Received { conn, message });
     world.run(5);
 
     let sent = world.nodes[1].transcript.take().unwrap().concat();
@@ -229,7 +235,7 @@ fn every_channel_of_messages_tolerates_the_fields_of_later_versions() {
                 json!({"candidates": ["go", later(json!({"addresses": [], "nat": "none"}))]}),
             ]
             .into_iter()
-            .all(|message| serde_json::from_value::<weave_paths::message::Message>(message).is_ok()),
+            .all(|message| serde_json::from_value::<weave_paths::message::PathMessage>(message).is_ok()),
             "weave-restore" => {
                 answer(later(json!({"kind": "ask", "uid": uid}))).contains(r#""kind":"answer""#)
             }
@@ -263,11 +269,11 @@ fn every_channel_of_json_records_relays_the_fields_of_later_versions() {
     let delegation = json!({"of": range, "kind": "delegation", "assignments": [[range.start + 9, 1, name(2), 7, null]]});
     let revocation = json!({"kind": "revoke", "key": revoked, "keeps": []});
     let lines: [String; RECORD_CHANNELS.len()] = [
-        of_host(Subject::Networks, networks),
-        of_host(Subject::Multicast, multicast),
-        signed(Purpose::Policy, policy),
-        signed(Purpose::Addresses, delegation),
-        signed(Purpose::Roster, revocation),
+        of_host(SignedSubject::Networks, networks),
+        of_host(SignedSubject::Multicast, multicast),
+        signed(SignaturePurpose::Policy, policy),
+        signed(SignaturePurpose::Addresses, delegation),
+        signed(SignaturePurpose::Roster, revocation),
     ];
 
     for (channel, line) in RECORD_CHANNELS.into_iter().zip(lines) {

@@ -1,9 +1,10 @@
-//! Simulation of daemons that are restarted while their hosts are busy: the kernels must forward all the time.
+//! Simulation of daemons that are restarted while their hosts are busy: the kernels must forward
+//! all the time.
 
 use std::time::Duration;
 
 use weave_ipam::mode::InitMode;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name};
+use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, World, name};
 
 const SEEDS: u64 = 40;
 /// Interval at which the kernels' tables are checked.
@@ -20,7 +21,7 @@ fn frames_are_forwarded_throughout_a_restart_however_slow_the_kernels_are() {
             conn_limit: 0,
             same_short_id: false,
         };
-        let mut world = World::with_daemons(settings, |_| Launch {
+        let mut world = World::with_daemons(settings, |_| LaunchOptions {
             range: "10.32.0.0/24".parse().unwrap(),
             init: InitMode::Seed(vec![name(0)]),
             has_password: seed % 5 == 0,
@@ -60,7 +61,8 @@ fn launch(world: &mut World<Daemon>, node: usize) {
     world.launch(node, if node == 0 { &[] } else { &[0] });
 }
 
-/// Returns whether each address of the name `web` counts as reachable; `None` while the query is held back.
+/// Returns whether each address of the name `web` counts as reachable; `None` while the query is
+/// held back.
 fn answer(world: &World<Daemon>, node: usize) -> Option<Vec<bool>> {
     let zone = world.nodes[node].zone();
     let answers = zone.lookup("web", DOMAIN).unwrap();
@@ -91,7 +93,7 @@ fn restarts_change_no_answer_and_the_names_of_dead_hosts_expire() {
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world = World::with_daemons(settings, |_| Launch {
+    let mut world = World::with_daemons(settings, |_| LaunchOptions {
         range: "10.32.0.0/24".parse().unwrap(),
         init: InitMode::Seed(vec![name(0)]),
         has_password: true,

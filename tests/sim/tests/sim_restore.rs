@@ -1,8 +1,9 @@
-//! Simulation of hosts that come back from a backup (control.md 8.8). The ledger fails a run in which an address is given out twice.
+//! Simulation of hosts that come back from a backup (control.md 8.8). The ledger fails a run in
+//! which an address is given out twice.
 
 use serde_json::json;
 use weave_ipam::mode::InitMode;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name};
+use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, World, name};
 
 const SEEDS: u64 = 4;
 
@@ -108,7 +109,7 @@ fn password_cluster(seed: u64) -> World<Daemon> {
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world = World::with_daemons(settings, |_| Launch {
+    let mut world = World::with_daemons(settings, |_| LaunchOptions {
         range: "10.32.0.0/24".parse().unwrap(),
         init: InitMode::Seed((0..4).map(name).collect()),
         has_password: true,

@@ -9,11 +9,12 @@ use rand::{RngExt as _, SeedableRng as _};
 use weave_ipam::mode::InitMode;
 use weave_membership::roster::{Credentials, Hex, SecretKey};
 use weave_node::TrustRequest;
-use weave_sim::{ClientRequest, Daemon, DiskHealth, Launch, Settings, World, name, node_of};
+use weave_sim::{ClientRequest, Daemon, DiskHealth, LaunchOptions, Settings, World, name, node_of};
 
 const SEEDS: u64 = 6;
 const PEERS: usize = 7;
-/// Hosts 0 and 1 are admins. Nobody revokes these hosts, of which one is on each side of a partition.
+/// Hosts 0 and 1 are admins. Nobody revokes these hosts, of which one is on each side of a
+/// partition.
 const WITNESSES: [usize; 3] = [4, 5, 6];
 
 fn recovery_key() -> SecretKey {
@@ -47,7 +48,7 @@ impl Cluster {
             conn_limit: 0,
             same_short_id: false,
         };
-        let mut world = World::with_daemons(settings, |_| Launch {
+        let mut world = World::with_daemons(settings, |_| LaunchOptions {
             range: "10.32.0.0/24".parse().unwrap(),
             init: InitMode::Seed((0..PEERS).map(name).collect()),
             has_password: true,

@@ -10,15 +10,16 @@ use anyhow::{Context, Result, anyhow, ensure};
 use weave_api_types::{Report, State};
 
 use super::http;
-use super::world::{Member, World};
+use super::world::{AttachedContainer, ChaosWorld};
 use crate::lab::{Host, Lab};
 use crate::process::wait_for;
-use crate::soak::{Usage, sample};
+use crate::soak::{ProcessUsage, sample};
 
 /// Maximum time for the daemons to agree after all faults have ended.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Waits until all daemons agree, and are connected to all others by the fast path. Returns how long this took.
+/// Waits until all daemons agree, and are connected to all others by the fast path. Returns how
+/// long this took.
 ///
 /// # Errors
 /// With the last difference, if this does not happen within the time limit.
@@ -160,11 +161,12 @@ fn comparable_entries(ring: &[weave_api_types::RingEntry]) -> Vec<(String, u64, 
         .collect()
 }
 
-/// Checks that no address has two owners, and that all containers and clients still have their addresses.
+/// Checks that no address has two owners, and that all containers and clients still have their
+/// addresses.
 ///
 /// # Errors
 /// If an address has the wrong owner.
-pub fn addresses(lab: &Lab, world: &World<'_>) -> Result<()> {
+pub fn addresses(lab: &Lab, world: &ChaosWorld<'_>) -> Result<()> {
     let mut owners: BTreeMap<Ipv4Addr, String> = BTreeMap::new();
     for host in lab.hosts() {
         for (id, address) in http::owned(host)? {
@@ -175,7 +177,7 @@ pub fn addresses(lab: &Lab, world: &World<'_>) -> Result<()> {
         }
     }
 
-    for Member { host, address, .. } in &world.members {
+    for AttachedContainer { host, address, .. } in &world.members {
         let name = lab.host(host + 1)?.name();
         let owner = owners.get(address);
         ensure!(
@@ -196,12 +198,12 @@ pub fn addresses(lab: &Lab, world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Waits until each container has reached all others by ping. The hosts are checked in parallel. Returns the number of
-/// pairs.
+/// Waits until each container has reached all others by ping. The hosts are checked in parallel.
+/// Returns the number of pairs.
 ///
 /// # Errors
 /// If a ping is not answered within the time limit.
-pub(crate) fn reachability(lab: &Lab, members: &[Member]) -> Result<usize> {
+pub(crate) fn reachability(lab: &Lab, members: &[AttachedContainer]) -> Result<usize> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..lab.hosts().len())
             .map(|host| {
@@ -231,7 +233,7 @@ pub(crate) fn reachability(lab: &Lab, members: &[Member]) -> Result<usize> {
 #[derive(Debug, Clone, Copy)]
 pub struct HostUsage {
     /// Resource usage of the daemon.
-    pub usage: Usage,
+    pub usage: ProcessUsage,
     /// Number of files below `WEAVE_BPF_DIR`, without those for ports of existing containers.
     pins: usize,
     /// Number of ports of the bridge, without those of containers.
@@ -246,7 +248,7 @@ pub struct HostUsage {
 ///
 /// # Errors
 /// If a daemon does not run.
-pub fn measure(lab: &Lab, members: &[Member]) -> Result<Vec<HostUsage>> {
+pub fn measure(lab: &Lab, members: &[AttachedContainer]) -> Result<Vec<HostUsage>> {
     lab.hosts()
         .iter()
         .enumerate()
@@ -271,8 +273,8 @@ fn host_usage(host: &Host, containers: usize) -> Result<HostUsage> {
         .exec(&["nft", "--stateless", "list", "ruleset"])?
         .ok()?;
 
-    // The pinned BPF links of ports are counted instead of assuming one for each container: older kernels have no such
-    // links, and a new port has none in its first seconds.
+    // The pinned BPF links of ports are counted instead of assuming one for each container: older
+    // kernels have no such links, and a new port has none in its first seconds.
     let mut pins = files(host.bpf_dir())?.0;
     for prefix in ["port-", "netkit-"] {
         let links = fs::read_dir(host.bpf_dir().join("links"))
@@ -324,10 +326,12 @@ const MAX_GROWTH: f64 = 8.0;
 /// Maximum size of the database, in bytes.
 const MAX_DATABASE: u64 = 8 << 20;
 
-/// Checks that no resources have leaked. `before` and `after` contain the usage of each host at the start and now.
+/// Checks that no resources have leaked. `before` and `after` contain the usage of each host at the
+/// start and now.
 ///
 /// # Errors
-/// If a host uses more than at the start, beyond the tolerances for memory, descriptors, threads and the database.
+/// If a host uses more than at the start, beyond the tolerances for memory, descriptors, threads
+/// and the database.
 pub fn leaks(lab: &Lab, before: &[HostUsage], after: &[HostUsage]) -> Result<()> {
     for (host, (before, after)) in lab.hosts().iter().zip(before.iter().zip(after)) {
         check_leaks(before, after)

@@ -18,13 +18,13 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Outcome of a request that has not got a wrong answer.
-enum Answer {
+enum RequestOutcome {
     Right,
     Missing,
 }
 
 #[derive(Default)]
-struct Tally {
+struct AnswerTally {
     /// Start of the latest request with a right answer.
     answered: Option<Instant>,
     /// First wrong answer.
@@ -34,15 +34,18 @@ struct Tally {
 /// Thread that repeats a request, and ends soon after this value is dropped.
 pub(super) struct Client {
     name: String,
-    tally: Arc<Mutex<Tally>>,
+    tally: Arc<Mutex<AnswerTally>>,
 }
 
-fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
+fn lock(tally: &Mutex<AnswerTally>) -> MutexGuard<'_, AnswerTally> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Client {
-    fn start(name: String, mut request: impl FnMut() -> Result<Answer> + Send + 'static) -> Self {
+    fn start(
+        name: String,
+        mut request: impl FnMut() -> Result<RequestOutcome> + Send + 'static,
+    ) -> Self {
         let tally = Arc::default();
         let shared = Arc::downgrade(&tally);
 
@@ -50,8 +53,8 @@ impl Client {
             while let Some(tally) = shared.upgrade() {
                 let start = Instant::now();
                 match request() {
-                    Ok(Answer::Right) => lock(&tally).answered = Some(start),
-                    Ok(Answer::Missing) => {}
+                    Ok(RequestOutcome::Right) => lock(&tally).answered = Some(start),
+                    Ok(RequestOutcome::Missing) => {}
                     Err(error) => {
                         lock(&tally).wrong.get_or_insert(error);
                     }
@@ -63,12 +66,12 @@ impl Client {
         Self { name, tally }
     }
 
-    /// Asks nginx in the network namespace for the page of `backend`. Its errors count as missing answers, because sleeve
-    /// carries no traffic without the daemon.
+    /// Asks nginx in the network namespace for the page of `backend`. Its errors count as missing
+    /// answers, because sleeve carries no traffic without the daemon.
     pub(super) fn of_proxy(namespace: String, backend: &str) -> Self {
         Self::start(format!("nginx in front of {backend}"), move || {
             let page = get_page(&namespace, (Ipv4Addr::LOCALHOST, 81).into(), TIMEOUT);
-            Ok(page.map_or(Answer::Missing, |()| Answer::Right))
+            Ok(page.map_or(RequestOutcome::Missing, |()| RequestOutcome::Right))
         })
     }
 
@@ -79,7 +82,7 @@ impl Client {
         })?;
         Ok(Self::start(
             format!("the container on Docker's bridge at {server}"),
-            move || get_page(&namespace, server, LONG_TIMEOUT).map(|()| Answer::Right),
+            move || get_page(&namespace, server, LONG_TIMEOUT).map(|()| RequestOutcome::Right),
         ))
     }
 
@@ -109,7 +112,7 @@ impl Client {
                     line == format!(":{count}\r\n"),
                     "request {count} has got {line:?}"
                 );
-                Ok(Answer::Right)
+                Ok(RequestOutcome::Right)
             },
         ))
     }
@@ -131,7 +134,7 @@ impl Client {
                 id = id.wrapping_add(1);
                 query[..2].copy_from_slice(&id.to_be_bytes());
                 if socket.send(&query).is_err() {
-                    return Ok(Answer::Missing);
+                    return Ok(RequestOutcome::Missing);
                 }
 
                 // Late answers to earlier queries must be right too.
@@ -140,12 +143,14 @@ impl Client {
                     let length = match socket.recv(&mut response) {
                         Ok(length) => length,
                         Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                        Err(_) => return Ok(Answer::Missing),
+                        Err(_) => return Ok(RequestOutcome::Missing),
                     };
 
                     let answer = match response[3] & 15 {
-                        0 if response[..length].ends_with(&expected.octets()) => Answer::Right,
-                        SERVER_FAILURE => Answer::Missing,
+                        0 if response[..length].ends_with(&expected.octets()) => {
+                            RequestOutcome::Right
+                        }
+                        SERVER_FAILURE => RequestOutcome::Missing,
                         code => bail!("response code {code} without the address {expected}"),
                     };
                     if response[..2] == query[..2] {

@@ -18,8 +18,8 @@ use crate::systemd::Systemd;
 
 pub(super) const PACKAGE: &str = "/var/lib/weave.deb";
 
-/// Script that makes the image `servers` from this machine's programs, and starts the container on Docker's bridge. nginx
-/// serves a page at port 80, and that of `$backend` at port 81.
+/// Script that makes the image `servers` from this machine's programs, and starts the container on
+/// Docker's bridge. nginx serves a page at port 80, and that of `$backend` at port 81.
 const SERVERS: &str = r#"
 mkdir -p /tmp/servers; cd /tmp/servers; mkdir -p bin etc var/lib/nginx var/log/nginx
 for name in nginx redis-server busybox; do

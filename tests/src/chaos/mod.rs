@@ -1,19 +1,22 @@
-//! Chaos test: daemons are killed, hosts leave and join, links fail, and the underlay is partitioned, while pings and
-//! allocations continue. Afterwards, the cluster must recover completely.
+//! Chaos test: daemons are killed, hosts leave and join, links fail, and the underlay is
+//! partitioned, while pings and allocations continue. Afterwards, the cluster must recover
+//! completely.
 //!
 //! # What is checked
 //!
-//! **The chaos test** (`cargo xtask soak --only chaos`, and a short version among the tests) derives random failures
-//! from a seed: daemons are killed, stopped, frozen and restarted; hosts join, leave and disappear; links and the
-//! fast path are blocked; containers and addresses are added and removed. Pings run all the time. In the end all
-//! rings must be equal, no address may have two owners, all hosts must reach each other directly, nothing may have
-//! leaked, and each lost ping must have a known cause. A failure prints its seed, the events, and the command to
+//! **The chaos test** (`cargo xtask soak --only chaos`, and a short version among the tests)
+//! derives random failures from a seed: daemons are killed, stopped, frozen and restarted; hosts
+//! join, leave and disappear; links and the fast path are blocked; containers and addresses are
+//! added and removed. Pings run all the time. In the end all rings must be equal, no address may
+//! have two owners, all hosts must reach each other directly, nothing may have leaked, and each
+//! lost ping must have a known cause. A failure prints its seed, the events, and the command to
 //! repeat the run.
 //!
-//! The chaos test also runs on README's set-up (`--only packaged`): the .deb, systemd, Docker, `init` and `join`. The daemon is
-//! restarted, upgraded, killed, frozen, stopped, and kept from starting. nginx with `resolver`, an open connection to
-//! Redis and a kept UDP socket must recover each time. Only `stop` may cause a wrong DNS answer, and a container on
-//! Docker's bridge must answer every request.
+//! The chaos test also runs on README's set-up (`--only packaged`): the .deb, systemd, Docker,
+//! `init` and `join`. The daemon is restarted, upgraded, killed, frozen, stopped, and kept from
+//! starting. nginx with `resolver`, an open connection to Redis and a kept UDP socket must recover
+//! each time. Only `stop` may cause a wrong DNS answer, and a container on Docker's bridge must
+//! answer every request.
 
 pub mod check;
 mod clients;
@@ -31,17 +34,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use check::HostUsage;
 use pings::{KnownFaults, PingResult};
-use world::World;
+use world::ChaosWorld;
 
 use crate::lab::{Lab, Plan};
 use crate::process::{LIMIT, wait_for};
-use crate::soak::Usage;
+use crate::soak::ProcessUsage;
 
 /// Minimum time between two steps of the plan.
 const STEP: Duration = Duration::from_millis(1500);
 /// Percentage of pings that may be lost without a known fault, because the machine is busy.
 const TOLERATED_LOSS_PERCENT: usize = 2;
-/// Number of pings that each pair may lose without a known fault. Changes of the path take longer on a busy machine.
+/// Number of pings that each pair may lose without a known fault. Changes of the path take longer
+/// on a busy machine.
 const TOLERATED_LOSSES: usize = 25;
 
 /// Configuration of a test run.
@@ -59,7 +63,7 @@ pub struct Chaos {
 
 /// Result of a successful test run.
 #[derive(Debug)]
-pub struct Summary {
+pub struct ChaosSummary {
     seed: u64,
     hosts: u8,
     actions: usize,
@@ -74,7 +78,7 @@ pub struct Summary {
     after: Vec<HostUsage>,
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for ChaosSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             seed,
@@ -113,7 +117,7 @@ impl fmt::Display for Summary {
 }
 
 /// Returns the highest value that `pick` finds for any daemon.
-fn most(hosts: &[HostUsage], pick: fn(&Usage) -> f64) -> f64 {
+fn most(hosts: &[HostUsage], pick: fn(&ProcessUsage) -> f64) -> f64 {
     hosts
         .iter()
         .map(|host| pick(&host.usage))
@@ -135,7 +139,7 @@ impl Chaos {
     ///
     /// # Errors
     /// If the cluster has not recovered. The error contains the seed and all actions.
-    pub fn run(&self, lab: &Lab) -> Result<Summary> {
+    pub fn run(&self, lab: &Lab) -> Result<ChaosSummary> {
         let start = Instant::now();
         lab.launch_all(&[])?;
         // By default, the address range is divided only when the first address is requested.
@@ -143,7 +147,7 @@ impl Chaos {
         check::converged(lab).context("before the first fault")?;
         let launched = start.elapsed();
 
-        let mut world = World::new(lab)?;
+        let mut world = ChaosWorld::new(lab)?;
         let result = self.run_plan(lab, &mut world, launched);
         result.with_context(|| {
             format!(
@@ -153,7 +157,12 @@ impl Chaos {
         })
     }
 
-    fn run_plan(&self, lab: &Lab, world: &mut World<'_>, launched: Duration) -> Result<Summary> {
+    fn run_plan(
+        &self,
+        lab: &Lab,
+        world: &mut ChaosWorld<'_>,
+        launched: Duration,
+    ) -> Result<ChaosSummary> {
         check::reachability(lab, &world.members)?;
         let before = check::measure(lab, &world.members)?;
         world.start_pings()?;
@@ -185,7 +194,7 @@ impl Chaos {
         check::logs(lab)?;
         let unexplained = check_pings(&world.ping_results, &world.known_faults)?;
 
-        Ok(Summary {
+        Ok(ChaosSummary {
             seed: self.seed,
             hosts: self.hosts,
             actions,
@@ -201,8 +210,8 @@ impl Chaos {
     }
 }
 
-/// Returns the number of pings that were lost without a known fault. Fails if a pair of hosts has lost more than is
-/// tolerated.
+/// Returns the number of pings that were lost without a known fault. Fails if a pair of hosts has
+/// lost more than is tolerated.
 fn check_pings(ping_results: &[PingResult], known_faults: &KnownFaults) -> Result<usize> {
     ensure!(
         ping_results.iter().any(|ping| ping.sent > 0),

@@ -1,7 +1,8 @@
 //! Chaos test on the set-up of README.md: the .deb, systemd, a default Docker, `init` and `join`.
 //!
-//! Both hosts run nginx and Redis, and use those of the other one. A fault may delay an answer. It must not cause a wrong
-//! one, break a connection, or leave a client without answers. A container on Docker's own bridge must notice nothing.
+//! Both hosts run nginx and Redis, and use those of the other one. A fault may delay an answer. It
+//! must not cause a wrong one, break a connection, or leave a client without answers. A container
+//! on Docker's own bridge must notice nothing.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ const KEY_FILE: &str = "weave-credentials.json";
 
 /// Fault that is injected into the daemon of one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fault {
+enum DaemonFault {
     Restart,
     Upgrade,
     RestartService,
@@ -31,7 +32,7 @@ enum Fault {
     CannotStart,
 }
 
-impl Fault {
+impl DaemonFault {
     const ALL: [Self; 7] = [
         Self::Restart,
         Self::Upgrade,
@@ -50,14 +51,16 @@ pub struct PackagedChaos {
     pub seed: u64,
     /// Time after which no further round begins. A round has each fault once.
     pub time: Duration,
-    /// Whether the watchdog must keep its time limit, which it cannot on a machine that runs other tests.
+    /// Whether the watchdog must keep its time limit, which it cannot on a machine that runs other
+    /// tests.
     pub strict: bool,
     /// Command that repeats the run.
     pub replay: String,
 }
 
 impl PackagedChaos {
-    /// Runs the test, and returns the faults with the time until all clients had recovered from each.
+    /// Runs the test, and returns the faults with the time until all clients had recovered from
+    /// each.
     ///
     /// # Errors
     /// If a program is not installed, or a client has suffered.
@@ -78,7 +81,7 @@ impl PackagedChaos {
         let end = Instant::now() + self.time;
 
         loop {
-            let mut round = Vec::from(Fault::ALL);
+            let mut round = Vec::from(DaemonFault::ALL);
             while !round.is_empty() {
                 let fault = round.swap_remove(random.below(round.len() as u64) as usize);
                 let host = &hosts[random.below(2) as usize];
@@ -88,8 +91,9 @@ impl PackagedChaos {
                 self.inflict(fault, host)?;
                 clients.wait_answers()?;
 
-                // The names of a host that was stopped on purpose do not exist (docs/reference/dns.md).
-                if fault == Fault::StopAndResume {
+                // The names of a host that was stopped on purpose do not exist
+                // (docs/reference/dns.md).
+                if fault == DaemonFault::StopAndResume {
                     clients.excuse_names();
                 }
                 clients.take_wrong_answers()?;
@@ -108,22 +112,22 @@ impl PackagedChaos {
     }
 
     /// Causes a fault, and waits for the next daemon.
-    fn inflict(&self, fault: Fault, host: &Systemd<'_>) -> Result<()> {
+    fn inflict(&self, fault: DaemonFault, host: &Systemd<'_>) -> Result<()> {
         let old = daemon(host)?;
         let start = Instant::now();
         let use_docker = "docker run --rm servers busybox true";
 
         match fault {
-            Fault::Restart => host.sh("weave restart")?,
+            DaemonFault::Restart => host.sh("weave restart")?,
             // dpkg runs the same scripts for any version.
-            Fault::Upgrade => host.sh(&format!("dpkg --install {PACKAGE}"))?,
-            Fault::RestartService => host.sh("systemctl restart weave")?,
-            Fault::Kill => host.sh(&format!("kill -KILL {old}"))?,
-            Fault::Freeze => host.sh(&format!("kill -STOP {old}; {use_docker}"))?,
-            Fault::StopAndResume => {
+            DaemonFault::Upgrade => host.sh(&format!("dpkg --install {PACKAGE}"))?,
+            DaemonFault::RestartService => host.sh("systemctl restart weave")?,
+            DaemonFault::Kill => host.sh(&format!("kill -KILL {old}"))?,
+            DaemonFault::Freeze => host.sh(&format!("kill -STOP {old}; {use_docker}"))?,
+            DaemonFault::StopAndResume => {
                 host.sh(&format!("weave stop; {use_docker}; weave launch --resume"))?
             }
-            Fault::CannotStart => {
+            DaemonFault::CannotStart => {
                 let failures = || anyhow::Ok(host.log()?.matches(KEY_FILE).count());
                 let before = failures()?;
                 let each_copy =
@@ -147,7 +151,7 @@ impl PackagedChaos {
         })?;
         wait_for("the next daemon", LIMIT, || daemon(host).map(Some))?;
 
-        if self.strict && fault == Fault::Freeze {
+        if self.strict && fault == DaemonFault::Freeze {
             let time = start.elapsed();
             ensure!(time <= WATCHDOG_LIMIT, "the watchdog has needed {time:?}");
         }

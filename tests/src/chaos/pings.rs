@@ -7,11 +7,12 @@ use anyhow::Result;
 
 use crate::endpoints::answered;
 use crate::lab::Container;
-use crate::process::{Background, LIMIT};
+use crate::process::{BackgroundProcess, LIMIT};
 
 /// Interval of pings, in seconds.
 const INTERVAL: f64 = 0.2;
-/// Tolerance when comparing times of ping and of this process, in seconds. It covers the time for starting a process.
+/// Tolerance when comparing times of ping and of this process, in seconds. It covers the time for
+/// starting a process.
 const CLOCK_TOLERANCE: f64 = 2.0;
 
 /// Returns the time in seconds since 1970, like the timestamps of ping.
@@ -28,7 +29,7 @@ pub(crate) struct Ping {
     /// Indexes of the sending and the answering host.
     pub pair: (usize, usize),
     start: f64,
-    process: Background,
+    process: BackgroundProcess,
 }
 
 impl Ping {
@@ -109,7 +110,7 @@ fn lost(printed: &str, start: f64) -> Vec<f64> {
 
 /// Hosts that a fault affects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Scope {
+pub enum FaultScope {
     /// All pairs of hosts that include this one.
     Host(usize),
     /// This pair of hosts.
@@ -118,7 +119,7 @@ pub enum Scope {
     Split(Vec<bool>),
 }
 
-impl Scope {
+impl FaultScope {
     fn affects(&self, (a, b): (usize, usize)) -> bool {
         match self {
             Self::Host(host) => *host == a || *host == b,
@@ -130,21 +131,22 @@ impl Scope {
 
 /// Fault that may cause lost pings.
 #[derive(Debug, Clone)]
-struct Fault {
-    scope: Scope,
+struct RecordedFault {
+    scope: FaultScope,
     from: f64,
     to: Option<f64>,
-    /// Time in seconds that the network may need to adapt, at the start and after the end of the fault.
+    /// Time in seconds that the network may need to adapt, at the start and after the end of the
+    /// fault.
     margin: f64,
-    /// Whether packets can use another path during the fault. Then pings may be lost only while the path changes,
-    /// unless a daemon that must change the path is not running.
+    /// Whether packets can use another path during the fault. Then pings may be lost only while the
+    /// path changes, unless a daemon that must change the path is not running.
     has_fallback_path: bool,
 }
 
 /// All faults and stopped daemons, to decide whether a lost ping has a known reason.
 #[derive(Debug, Default)]
 pub struct KnownFaults {
-    faults: Vec<Fault>,
+    faults: Vec<RecordedFault>,
     /// Periods in which a host's daemon did not run: index of the host, start, and end.
     stopped_daemons: Vec<(usize, f64, Option<f64>)>,
 }
@@ -156,17 +158,17 @@ const OVERLAY_SWITCH_SECONDS: f64 = 6.0;
 
 impl KnownFaults {
     /// Records the start of a fault that blocks all packets.
-    pub(crate) fn start_outage(&mut self, scope: Scope) {
+    pub(crate) fn start_outage(&mut self, scope: FaultScope) {
         self.add(scope, RECONNECT_SECONDS, false);
     }
 
     /// Records the start of a fault that blocks only the fast path.
-    pub(crate) fn start_fast_path_block(&mut self, scope: Scope) {
+    pub(crate) fn start_fast_path_block(&mut self, scope: FaultScope) {
         self.add(scope, OVERLAY_SWITCH_SECONDS, true);
     }
 
-    fn add(&mut self, scope: Scope, margin: f64, has_fallback_path: bool) {
-        self.faults.push(Fault {
+    fn add(&mut self, scope: FaultScope, margin: f64, has_fallback_path: bool) {
+        self.faults.push(RecordedFault {
             scope,
             from: now(),
             to: None,
@@ -176,7 +178,7 @@ impl KnownFaults {
     }
 
     /// Records the end of a fault.
-    pub fn end(&mut self, scope: &Scope) {
+    pub fn end(&mut self, scope: &FaultScope) {
         for open in &mut self.faults {
             if open.scope == *scope && open.to.is_none() {
                 open.to = Some(now());
@@ -198,7 +200,8 @@ impl KnownFaults {
         }
     }
 
-    /// Returns whether a known fault explains the loss of a ping that was sent at `at`, in seconds since 1970.
+    /// Returns whether a known fault explains the loss of a ping that was sent at `at`, in seconds
+    /// since 1970.
     pub fn explain(&self, pair: (usize, usize), at: f64) -> bool {
         let mut relevant = self.faults.iter().filter(|fault| fault.scope.affects(pair));
         relevant.any(|fault| {
@@ -206,7 +209,8 @@ impl KnownFaults {
             let mut end = to + fault.margin;
             let mut whole = !fault.has_fallback_path;
 
-            // A daemon that was stopped during or shortly before the fault adapts only after it runs again.
+            // A daemon that was stopped during or shortly before the fault adapts only after it
+            // runs again.
             for (host, from, back) in &self.stopped_daemons {
                 let back = back.unwrap_or(f64::INFINITY);
                 let concerns = *host == pair.0 || *host == pair.1;
@@ -244,9 +248,15 @@ mod tests {
         assert_eq!(tenths, [10005, 10007, 10011]);
     }
 
-    fn past_fault(scope: Scope, from: f64, to: f64, margin: f64, has_fallback_path: bool) -> Fault {
+    fn past_fault(
+        scope: FaultScope,
+        from: f64,
+        to: f64,
+        margin: f64,
+        has_fallback_path: bool,
+    ) -> RecordedFault {
         let to = Some(to);
-        Fault {
+        RecordedFault {
             scope,
             from,
             to,
@@ -257,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_failed_link_explains_losses_of_its_host_for_a_limited_time() {
-        let cut = past_fault(Scope::Host(1), 100.0, 110.0, RECONNECT_SECONDS, false);
+        let cut = past_fault(FaultScope::Host(1), 100.0, 110.0, RECONNECT_SECONDS, false);
         let known_faults = KnownFaults {
             faults: vec![cut],
             stopped_daemons: Vec::new(),
@@ -270,7 +280,7 @@ mod tests {
     #[test]
     fn a_blocked_fast_path_explains_losses_during_the_change_of_the_path() {
         let block = past_fault(
-            Scope::Pair(0, 1),
+            FaultScope::Pair(0, 1),
             100.0,
             150.0,
             OVERLAY_SWITCH_SECONDS,
@@ -295,7 +305,7 @@ mod tests {
     #[test]
     fn a_partition_explains_losses_between_its_groups() {
         let split = past_fault(
-            Scope::Split(vec![true, false, true]),
+            FaultScope::Split(vec![true, false, true]),
             0.0,
             10.0,
             RECONNECT_SECONDS,

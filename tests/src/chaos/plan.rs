@@ -7,7 +7,7 @@ use crate::random::Random;
 
 /// Action on the cluster. Hosts are given by their index, counted from 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum ChaosAction {
     /// Kills the daemon with SIGKILL.
     Kill(usize),
     /// Runs `stop`.
@@ -26,7 +26,8 @@ pub enum Action {
     },
     /// Runs `reset`. The host leaves the cluster with its containers.
     Reset(usize),
-    /// Kills the daemon and runs `reset --force`. The other peers are not informed that the host has left.
+    /// Kills the daemon and runs `reset --force`. The other peers are not informed that the host
+    /// has left.
     Lose(usize),
     /// Runs `rmpeer` for a lost host.
     Remove {
@@ -88,7 +89,7 @@ pub enum Action {
     Free(usize),
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for ChaosAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let h = |host: &usize| format!("h{}", host + 1);
 
@@ -148,7 +149,7 @@ impl fmt::Display for Action {
 const ADMIN: usize = 0;
 
 /// Actions of each step.
-pub type Steps = Vec<Vec<Action>>;
+pub type Steps = Vec<Vec<ChaosAction>>;
 
 /// State for generating a plan.
 struct Planner {
@@ -157,7 +158,7 @@ struct Planner {
     step: usize,
     last: usize,
     /// Actions that end earlier ones, by step.
-    ends: BTreeMap<usize, Vec<Action>>,
+    ends: BTreeMap<usize, Vec<ChaosAction>>,
     /// Hosts that earlier actions affect, with the step in which these actions end.
     busy: BTreeMap<usize, usize>,
     blocked: BTreeSet<(usize, usize)>,
@@ -169,8 +170,8 @@ struct Planner {
 
 /// Returns the actions for `hosts` hosts. All faults have ended after the last step.
 ///
-/// Some actions exclude each other, as they do for a careful administrator. For example, when a host leaves or is
-/// removed, all others must be able to notice this before it joins again.
+/// Some actions exclude each other, as they do for a careful administrator. For example, when a
+/// host leaves or is removed, all others must be able to notice this before it joins again.
 pub fn plan(seed: u64, hosts: usize, steps: usize) -> Steps {
     let mut planner = Planner {
         random: Random::new(seed),
@@ -188,18 +189,19 @@ pub fn plan(seed: u64, hosts: usize, steps: usize) -> Steps {
 }
 
 impl Planner {
-    fn step(&mut self, step: usize) -> Vec<Action> {
+    fn step(&mut self, step: usize) -> Vec<ChaosAction> {
         self.step = step;
         let mut actions = self.ends.remove(&step).unwrap_or_default();
         for action in &actions {
-            if let Action::Unblock { a, b } = action {
+            if let ChaosAction::Unblock { a, b } = action {
                 self.blocked.remove(&(*a, *b));
             }
         }
 
         let new_actions = if self.random.chance(30) { 2 } else { 1 };
         for _ in 0..new_actions {
-            // A randomly chosen action may be impossible at this moment, so there are several attempts.
+            // A randomly chosen action may be impossible at this moment, so there are several
+            // attempts.
             actions.extend((0..4).find_map(|_| self.next_action()));
         }
 
@@ -219,13 +221,13 @@ impl Planner {
     }
 
     /// Schedules the action `end` within the next `most` steps, and returns its step.
-    fn schedule(&mut self, most: u64, end: Action) -> usize {
+    fn schedule(&mut self, most: u64, end: ChaosAction) -> usize {
         let at = (self.step + 1 + self.random.below(most) as usize).min(self.last);
         self.ends.entry(at).or_default().push(end);
         at
     }
 
-    fn next_action(&mut self) -> Option<Action> {
+    fn next_action(&mut self) -> Option<ChaosAction> {
         let host = self.host();
         // No fault starts in the last step.
         if self.step >= self.last {
@@ -241,40 +243,40 @@ impl Planner {
         match kind {
             0..15 if can_start_fault => {
                 let resume = self.random.chance(50);
-                let end = Action::Launch { host, resume };
+                let end = ChaosAction::Launch { host, resume };
                 let until = self.schedule(5, end);
                 self.busy.insert(host, until);
-                Some(Action::Kill(host))
+                Some(ChaosAction::Kill(host))
             }
             15..25 if can_start_fault => {
                 let resume = self.random.chance(50);
                 let keep = self.random.chance(50);
-                let end = Action::Launch { host, resume };
+                let end = ChaosAction::Launch { host, resume };
                 let until = self.schedule(5, end);
                 self.busy.insert(host, until);
-                Some(Action::Stop { host, keep })
+                Some(ChaosAction::Stop { host, keep })
             }
             25..28 if can_start_fault => {
-                let until = self.schedule(2, Action::WaitForInterfaces(host));
+                let until = self.schedule(2, ChaosAction::WaitForInterfaces(host));
                 self.busy.insert(host, until);
-                Some(Action::DeleteInterfaces(host))
+                Some(ChaosAction::DeleteInterfaces(host))
             }
             28..30 if can_start_fault && self.partitioned_until < self.step => {
-                let until = self.schedule(8, Action::Return(host));
+                let until = self.schedule(8, ChaosAction::Return(host));
                 self.busy.insert(host, until);
                 self.partitioned_until = until;
-                Some(Action::Move(host))
+                Some(ChaosAction::Move(host))
             }
             30..33 if can_start_fault => {
-                let until = self.schedule(4, Action::Continue(host));
+                let until = self.schedule(4, ChaosAction::Continue(host));
                 self.busy.insert(host, until);
-                Some(Action::Pause(host))
+                Some(ChaosAction::Pause(host))
             }
             33..41 if can_start_fault && self.partitioned_until < self.step => {
-                let until = self.schedule(8, Action::Reconnect(host));
+                let until = self.schedule(8, ChaosAction::Reconnect(host));
                 self.busy.insert(host, until);
                 self.partitioned_until = until;
-                Some(Action::Disconnect(host))
+                Some(ChaosAction::Disconnect(host))
             }
             41..48 if can_start_fault && self.partitioned_until < self.step => {
                 let mut sides: Vec<bool> =
@@ -284,8 +286,8 @@ impl Planner {
                     *first = true;
                     *last = false;
                 }
-                self.partitioned_until = self.schedule(10, Action::Heal);
-                Some(Action::Partition(sides))
+                self.partitioned_until = self.schedule(10, ChaosAction::Heal);
+                Some(ChaosAction::Partition(sides))
             }
             48..60 => {
                 let other = self.host();
@@ -295,9 +297,9 @@ impl Planner {
                 }
 
                 let (a, b) = pair;
-                self.schedule(8, Action::Unblock { a, b });
+                self.schedule(8, ChaosAction::Unblock { a, b });
                 let one_way = self.random.chance(40);
-                Some(Action::Block { a, b, one_way })
+                Some(ChaosAction::Block { a, b, one_way })
             }
             60..68
                 if host != ADMIN
@@ -309,32 +311,35 @@ impl Planner {
                 let leaves = self.random.chance(50);
                 let back = self.step + 6;
                 if !leaves {
-                    let remove = Action::Remove {
+                    let remove = ChaosAction::Remove {
                         by: ADMIN,
                         gone: host,
                     };
                     self.ends.entry(self.step + 3).or_default().push(remove);
                 }
 
-                self.ends.entry(back).or_default().push(Action::Join(host));
+                self.ends
+                    .entry(back)
+                    .or_default()
+                    .push(ChaosAction::Join(host));
                 self.busy.insert(host, back);
                 // No other host may leave or be disconnected at the same time.
                 self.membership_change_until = back + 2;
                 self.partitioned_until = back + 2;
 
                 Some(if leaves {
-                    Action::Reset(host)
+                    ChaosAction::Reset(host)
                 } else {
-                    Action::Lose(host)
+                    ChaosAction::Lose(host)
                 })
             }
-            68..78 if self.is_free(host) => Some(Action::Attach(host)),
-            78..85 if self.is_free(host) => Some(Action::Detach(host)),
+            68..78 if self.is_free(host) => Some(ChaosAction::Attach(host)),
+            78..85 if self.is_free(host) => Some(ChaosAction::Detach(host)),
             85..94 if self.is_free(host) => {
                 let count = 1 + self.random.below(8) as usize;
-                Some(Action::Allocate { host, count })
+                Some(ChaosAction::Allocate { host, count })
             }
-            94.. if self.is_free(host) => Some(Action::Free(host)),
+            94.. if self.is_free(host) => Some(ChaosAction::Free(host)),
             _ => None,
         }
     }
@@ -360,17 +365,17 @@ mod tests {
                 let word = format!("{action:?}");
                 seen.insert(word.split(['(', ' ']).next().unwrap_or_default().to_owned());
                 match action {
-                    Action::Kill(_) | Action::Stop { .. } => down += 1,
-                    Action::Launch { .. } => down -= 1,
-                    Action::Pause(_) => paused += 1,
-                    Action::Continue(_) => paused -= 1,
-                    Action::Disconnect(_) => cut += 1,
-                    Action::Reconnect(_) => cut -= 1,
-                    Action::Block { .. } => blocked += 1,
-                    Action::Unblock { .. } => blocked -= 1,
-                    Action::Partition(_) => parted += 1,
-                    Action::Heal => parted -= 1,
-                    Action::Reset(_) | Action::Lose(_) => {
+                    ChaosAction::Kill(_) | ChaosAction::Stop { .. } => down += 1,
+                    ChaosAction::Launch { .. } => down -= 1,
+                    ChaosAction::Pause(_) => paused += 1,
+                    ChaosAction::Continue(_) => paused -= 1,
+                    ChaosAction::Disconnect(_) => cut += 1,
+                    ChaosAction::Reconnect(_) => cut -= 1,
+                    ChaosAction::Block { .. } => blocked += 1,
+                    ChaosAction::Unblock { .. } => blocked -= 1,
+                    ChaosAction::Partition(_) => parted += 1,
+                    ChaosAction::Heal => parted -= 1,
+                    ChaosAction::Reset(_) | ChaosAction::Lose(_) => {
                         assert_eq!(
                             (down, paused, cut, parted, gone),
                             (0, 0, 0, 0, 0),
@@ -378,7 +383,7 @@ mod tests {
                         );
                         gone += 1;
                     }
-                    Action::Join(_) => gone -= 1,
+                    ChaosAction::Join(_) => gone -= 1,
                     _ => {}
                 }
                 assert!(parted + cut <= 1 && gone <= 1, "seed {seed}");

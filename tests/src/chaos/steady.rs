@@ -1,5 +1,6 @@
-//! Leak test on [README's set-up](super::installed): the daemons keep running while containers, networks, policies and
-//! invitations come and go. Their memory, descriptors, threads and files must stay flat.
+//! Leak test on [README's set-up](super::installed): the daemons keep running while containers,
+//! networks, policies and invitations come and go. Their memory, descriptors, threads and files
+//! must stay flat.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -16,7 +17,8 @@ const ROUND: Duration = Duration::from_secs(10);
 /// Rounds without which there is nothing to compare, however slow the machine is.
 const MIN_ROUNDS: usize = 18;
 
-/// Shell function that repeats a command until the other host has caught up, or the script's time is over.
+/// Shell function that repeats a command until the other host has caught up, or the script's time
+/// is over.
 const RETRY: &str = r#"retry() { until "$@"; do sleep 1; done; }"#;
 
 /// Work of every round. `$n` is the round's number, and `$far` the other host.
@@ -50,8 +52,9 @@ weave policy delete policy-$n || ! weave policy list | grep policy-$n
 weave invite --withdraw "$(weave invite --token-only)"
 weave invite --expires 1m"#;
 
-/// Metrics of each host, with the growth that still counts as flat. Memory is anonymous memory: the program's own
-/// pages come and go with the machine's load. The daemon's tolerance covers the hour of flows that it keeps.
+/// Metrics of each host, with the growth that still counts as flat. Memory is anonymous memory: the
+/// program's own pages come and go with the machine's load. The daemon's tolerance covers the hour
+/// of flows that it keeps.
 const GAUGES: [(&str, u32); 8] = [
     ("daemon kB", 1024),
     ("daemon fds", 2),
@@ -66,7 +69,8 @@ const GAUGES: [(&str, u32); 8] = [
 /// Values of the [`GAUGES`].
 type Sample = [u32; GAUGES.len()];
 
-/// Runs the test in a new lab of [`super::installed::plan`], and prints each host's usage once a minute.
+/// Runs the test in a new lab of [`super::installed::plan`], and prints each host's usage once a
+/// minute.
 ///
 /// # Errors
 /// If usage grows, a process is replaced, a command fails, or a client gets a wrong answer.
@@ -82,7 +86,7 @@ pub fn run(lab: &Lab, time: Duration) -> Result<()> {
 fn run_rounds(hosts: &[Systemd<'_>; 2], time: Duration) -> Result<()> {
     start_cluster(hosts)?;
     let clients = Clients::start(hosts)?;
-    let mut histories = [History::new(&hosts[0])?, History::new(&hosts[1])?];
+    let mut histories = [UsageHistory::new(&hosts[0])?, UsageHistory::new(&hosts[1])?];
 
     println!(
         "minute  round  host  {}",
@@ -138,14 +142,14 @@ fn churn(hosts: &[Systemd<'_>; 2], round: usize) -> Result<()> {
 }
 
 /// Usage of one host after each round.
-struct History<'a> {
+struct UsageHistory<'a> {
     host: &'a Systemd<'a>,
     daemon: u32,
     standby: u32,
     samples: Vec<Sample>,
 }
 
-impl<'a> History<'a> {
+impl<'a> UsageHistory<'a> {
     fn new(host: &'a Systemd<'a>) -> Result<Self> {
         Ok(Self {
             host,
@@ -193,8 +197,8 @@ impl<'a> History<'a> {
     }
 }
 
-/// Returns the usage after the warm-up, and at the end. Half of the run is warm-up, because a daemon remembers deleted names
-/// for 30 minutes. Medians ignore what it needs only for a moment.
+/// Returns the usage after the warm-up, and at the end. Half of the run is warm-up, because a
+/// daemon remembers deleted names for 30 minutes. Medians ignore what it needs only for a moment.
 fn levels(samples: &[Sample]) -> (Sample, Sample) {
     let warm = &samples[samples.len() / 2..];
     let window = warm.len().div_ceil(3);

@@ -1,7 +1,7 @@
 //! Executes the plan of a chaos test in a lab, and records the expected state.
 //!
-//! `World` applies each `Action` to the lab. It keeps track of the containers and addresses that must exist afterwards, and
-//! of the faults that may explain lost pings.
+//! `ChaosWorld` applies each `ChaosAction` to the lab. It keeps track of the containers and
+//! addresses that must exist afterwards, and of the faults that may explain lost pings.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use super::http;
-use super::pings::{KnownFaults, Ping, PingResult, Scope};
-use super::plan::Action;
+use super::pings::{FaultScope, KnownFaults, Ping, PingResult};
+use super::plan::ChaosAction;
 use crate::lab::firewall::VXLAN_PORT;
 use crate::lab::{Block, Container, Host, Lab, netns};
 use crate::process::{self, LIMIT, wait_for};
@@ -22,7 +22,7 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 
 /// Attached container.
 #[derive(Debug, Clone)]
-pub struct Member {
+pub struct AttachedContainer {
     /// Index of the host, counted from 0.
     pub host: usize,
     /// Whether this is the host's first container, which sends pings.
@@ -33,11 +33,11 @@ pub struct Member {
 }
 
 /// Lab with active faults, and the state that is expected afterwards.
-pub struct World<'a> {
+pub struct ChaosWorld<'a> {
     lab: &'a Lab,
     started: Instant,
     /// Attached containers.
-    pub members: Vec<Member>,
+    pub members: Vec<AttachedContainer>,
     /// Addresses allocated through the HTTP API, by index of the host and ID of the owner.
     pub allocations: BTreeMap<(usize, String), Ipv4Addr>,
     /// Faults that explain lost pings.
@@ -56,7 +56,7 @@ pub struct World<'a> {
     last_id: usize,
 }
 
-impl<'a> World<'a> {
+impl<'a> ChaosWorld<'a> {
     /// Attaches a container on each host. All daemons must already run.
     ///
     /// # Errors
@@ -88,13 +88,14 @@ impl<'a> World<'a> {
         self.lab.host(host + 1)
     }
 
-    /// Starts pings from each host's first container to those of two other hosts, unless they already run.
+    /// Starts pings from each host's first container to those of two other hosts, unless they
+    /// already run.
     ///
     /// # Errors
     /// If ping cannot be run.
     pub(crate) fn start_pings(&mut self) -> Result<()> {
         let count = self.lab.hosts().len();
-        let firsts: BTreeMap<usize, Member> = self
+        let firsts: BTreeMap<usize, AttachedContainer> = self
             .members
             .iter()
             .filter(|member| member.first)
@@ -137,7 +138,7 @@ impl<'a> World<'a> {
     ///
     /// # Errors
     /// If it fails, unless active faults may be the reason.
-    pub fn act(&mut self, action: &Action) -> Result<()> {
+    pub fn act(&mut self, action: &ChaosAction) -> Result<()> {
         let _infallible = writeln!(
             self.journal,
             "{:6.1} s  {action}",
@@ -146,34 +147,34 @@ impl<'a> World<'a> {
         self.execute(action).with_context(|| format!("{action}"))
     }
 
-    fn execute(&mut self, action: &Action) -> Result<()> {
+    fn execute(&mut self, action: &ChaosAction) -> Result<()> {
         match action {
-            Action::Kill(host) => {
+            ChaosAction::Kill(host) => {
                 self.known_faults.stop_daemon(*host);
                 self.host(*host)?.kill_daemon()
             }
-            Action::Stop { host, keep: true } => {
+            ChaosAction::Stop { host, keep: true } => {
                 self.known_faults.stop_daemon(*host);
                 self.host(*host)?
                     .weave(&["stop", "--keep-traffic"])?
                     .ok()
                     .map(drop)
             }
-            Action::Stop { host, keep: false } => {
-                self.known_faults.start_outage(Scope::Host(*host));
+            ChaosAction::Stop { host, keep: false } => {
+                self.known_faults.start_outage(FaultScope::Host(*host));
                 self.host(*host)?.weave(&["stop"])?.ok().map(drop)
             }
-            Action::Launch { host, resume } => {
+            ChaosAction::Launch { host, resume } => {
                 self.launch_during_attach(*host, *resume)?;
                 self.known_faults.start_daemon(*host);
                 self.end_interruption(*host);
                 Ok(())
             }
-            Action::Reset(host) => {
+            ChaosAction::Reset(host) => {
                 self.leave(*host)?;
                 self.host(*host)?.weave(&["reset"])?.ok().map(drop)
             }
-            Action::Lose(host) => {
+            ChaosAction::Lose(host) => {
                 self.leave(*host)?;
                 self.host(*host)?.kill_daemon()?;
                 self.host(*host)?
@@ -181,39 +182,41 @@ impl<'a> World<'a> {
                     .ok()
                     .map(drop)
             }
-            Action::Remove { by, gone } => self.remove(*by, *gone),
-            Action::Join(host) => {
+            ChaosAction::Remove { by, gone } => self.remove(*by, *gone),
+            ChaosAction::Join(host) => {
                 self.launch(*host, false)?;
                 self.end_interruption(*host);
                 self.try_attach(*host, true);
                 self.start_pings()
             }
-            Action::Disconnect(host) => {
-                self.known_faults.start_outage(Scope::Host(*host));
+            ChaosAction::Disconnect(host) => {
+                self.known_faults.start_outage(FaultScope::Host(*host));
                 self.disconnected.push(*host);
                 self.lab.link(self.host(*host)?, false)
             }
-            Action::Reconnect(host) => {
+            ChaosAction::Reconnect(host) => {
                 self.lab.link(self.host(*host)?, true)?;
                 self.disconnected
                     .retain(|disconnected| disconnected != host);
                 self.end_interruption(*host);
                 Ok(())
             }
-            Action::Partition(side) => {
-                self.known_faults.start_outage(Scope::Split(side.clone()));
+            ChaosAction::Partition(side) => {
+                self.known_faults
+                    .start_outage(FaultScope::Split(side.clone()));
                 self.partition = Some((self.lab.partition(side)?, side.clone()));
                 Ok(())
             }
-            Action::Heal => {
+            ChaosAction::Heal => {
                 if let Some((block, side)) = self.partition.take() {
                     block.unblock()?;
-                    self.known_faults.end(&Scope::Split(side));
+                    self.known_faults.end(&FaultScope::Split(side));
                 }
                 Ok(())
             }
-            Action::Block { a, b, one_way } => {
-                self.known_faults.start_fast_path_block(Scope::Pair(*a, *b));
+            ChaosAction::Block { a, b, one_way } => {
+                self.known_faults
+                    .start_fast_path_block(FaultScope::Pair(*a, *b));
                 let (first, second) = (self.host(*a)?, self.host(*b)?);
                 let block = if *one_way {
                     self.lab.block_one_way(first, second, VXLAN_PORT)?
@@ -223,50 +226,50 @@ impl<'a> World<'a> {
                 self.blocks.insert((*a, *b), block);
                 Ok(())
             }
-            Action::Unblock { a, b } => {
+            ChaosAction::Unblock { a, b } => {
                 if let Some(block) = self.blocks.remove(&(*a, *b)) {
                     block.unblock()?;
                 }
-                self.known_faults.end(&Scope::Pair(*a, *b));
+                self.known_faults.end(&FaultScope::Pair(*a, *b));
                 Ok(())
             }
-            Action::Pause(host) => {
+            ChaosAction::Pause(host) => {
                 self.known_faults.stop_daemon(*host);
                 self.signal(*host, libc::SIGSTOP)
             }
-            Action::Continue(host) => {
+            ChaosAction::Continue(host) => {
                 self.signal(*host, libc::SIGCONT)?;
                 self.known_faults.start_daemon(*host);
                 Ok(())
             }
-            Action::DeleteInterfaces(host) => {
-                self.known_faults.start_outage(Scope::Host(*host));
+            ChaosAction::DeleteInterfaces(host) => {
+                self.known_faults.start_outage(FaultScope::Host(*host));
                 let devices = ["weave", "vxlan-6784", "vethwe-sleeve"];
                 devices.iter().try_for_each(|device| {
                     let deleted = self.host(*host)?.exec(&["ip", "link", "del", device])?;
                     deleted.ok().map(drop)
                 })
             }
-            Action::WaitForInterfaces(host) => self.wait_for_interfaces(*host),
-            Action::Move(host) => {
-                self.known_faults.start_outage(Scope::Host(*host));
+            ChaosAction::WaitForInterfaces(host) => self.wait_for_interfaces(*host),
+            ChaosAction::Move(host) => {
+                self.known_faults.start_outage(FaultScope::Host(*host));
                 self.change_address(*host, true)
             }
-            Action::Return(host) => {
+            ChaosAction::Return(host) => {
                 self.change_address(*host, false)?;
                 self.end_interruption(*host);
                 Ok(())
             }
-            Action::Attach(host) => {
+            ChaosAction::Attach(host) => {
                 self.try_attach(*host, false);
                 Ok(())
             }
-            Action::Detach(host) => self.detach(*host),
-            Action::Allocate { host, count } => {
+            ChaosAction::Detach(host) => self.detach(*host),
+            ChaosAction::Allocate { host, count } => {
                 self.allocate(*host, *count);
                 Ok(())
             }
-            Action::Free(host) => self.free(*host),
+            ChaosAction::Free(host) => self.free(*host),
         }
     }
 
@@ -293,7 +296,7 @@ impl<'a> World<'a> {
 
     fn end_interruption(&mut self, host: usize) {
         if !self.disconnected.contains(&host) {
-            self.known_faults.end(&Scope::Host(host));
+            self.known_faults.end(&FaultScope::Host(host));
         }
     }
 
@@ -336,7 +339,7 @@ impl<'a> World<'a> {
         })?;
 
         match attached {
-            Ok(address) => self.members.push(Member {
+            Ok(address) => self.members.push(AttachedContainer {
                 host,
                 first: false,
                 container,
@@ -385,11 +388,11 @@ impl<'a> World<'a> {
 
     /// Ends the host's pings, and removes its containers and allocations from the expected state.
     fn leave(&mut self, host: usize) -> Result<()> {
-        self.known_faults.start_outage(Scope::Host(host));
+        self.known_faults.start_outage(FaultScope::Host(host));
         self.end_pings(|(a, b)| a == host || b == host)?;
         self.allocations.retain(|(holder, _), _| *holder != host);
 
-        let (gone, stay): (Vec<Member>, Vec<Member>) = self
+        let (gone, stay): (Vec<AttachedContainer>, Vec<AttachedContainer>) = self
             .members
             .drain(..)
             .partition(|member| member.host == host);
@@ -422,7 +425,7 @@ impl<'a> World<'a> {
 
         match attached {
             Ok(address) => {
-                self.members.push(Member {
+                self.members.push(AttachedContainer {
                     host,
                     first,
                     container,
@@ -438,7 +441,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Attaches a container. A failure is only recorded, because the daemon may have to wait for unreachable peers.
+    /// Attaches a container. A failure is only recorded, because the daemon may have to wait for
+    /// unreachable peers.
     fn try_attach(&mut self, host: usize, first: bool) {
         if let Err(error) = self.attach(host, first, REQUEST_LIMIT) {
             self.record_failure(&error);

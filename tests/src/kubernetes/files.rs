@@ -64,7 +64,8 @@ pub(super) fn write(lab: &Lab, directory: &Path, programs: &Path) -> Result<()> 
     let admin = ("admin".to_owned(), "admin".to_owned(), "system:masters");
 
     let mut tokens = String::new();
-    // The token of a user is simply its name, which is safe because only root can enter the lab's network.
+    // The token of a user is simply its name, which is safe because only root can enter the lab's
+    // network.
     for (name, user, group) in nodes.chain([admin]) {
         tokens += &format!("{name},{user},{user},{group}\n");
         let cluster =

@@ -1,7 +1,9 @@
-//! A real Kubernetes cluster on the hosts of a lab. Each host is a node with its own containerd, kubelet and
-//! kube-proxy. The control plane runs in the network of the first host, but outside its node.
+//! A real Kubernetes cluster on the hosts of a lab. Each host is a node with its own containerd,
+//! kubelet and kube-proxy. The control plane runs in the network of the first host, but outside its
+//! node.
 //!
-//! All processes belong to the hosts' network namespaces or descend from such a process, so they end with the lab.
+//! All processes belong to the hosts' network namespaces or descend from such a process, so they
+//! end with the lab.
 
 mod files;
 mod pod;
@@ -14,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 pub use files::{BOX, contrib, programs};
-pub use pod::{PORT, Pod, Reply, network_policy, pod_spec, request_tcp, request_udp};
+pub use pod::{PORT, Pod, PodReply, network_policy, pod_spec, request_tcp, request_udp};
 use serde_json::{Value, json};
 
 use crate::lab::{Host, Lab, netns};
@@ -22,7 +24,8 @@ use crate::process::{self, wait_for};
 
 /// Time limit for each step. Kubernetes repeats failed steps with growing delays.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
-/// Address of the nodes' router, from which clients outside the cluster connect: see [`Lab::underlay`].
+/// Address of the nodes' router, from which clients outside the cluster connect: see
+/// [`Lab::underlay`].
 pub const OUTSIDE: &str = "172.30.0.254";
 /// Kind of the object that limits what weave may change in nodes.
 const ADMISSION_POLICY: &str = "ValidatingAdmissionPolicy";
@@ -55,7 +58,8 @@ pub struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts a cluster without a pod network, from the programs in the directory `programs`. Waits for all nodes.
+    /// Starts a cluster without a pod network, from the programs in the directory `programs`. Waits
+    /// for all nodes.
     ///
     /// # Errors
     /// If a program is missing, or the cluster does not start.
@@ -134,7 +138,8 @@ impl<'a> Cluster<'a> {
         Ok(command)
     }
 
-    /// Returns a command with an empty environment: the variables of the lab would mislead the CNI plugin.
+    /// Returns a command with an empty environment: the variables of the lab would mislead the CNI
+    /// plugin.
     fn command(&self, host: &Host, program: &str) -> Result<Command> {
         let mut command = Command::new(program);
         let path = format!(
@@ -187,8 +192,8 @@ impl<'a> Cluster<'a> {
         self.spawn(host, &disk(host), include_str!("boot.sh"))
     }
 
-    /// Ends a node like a power failure: only its disk remains. All interfaces of the host except `lo` and `eth0` are
-    /// deleted.
+    /// Ends a node like a power failure: only its disk remains. All interfaces of the host except
+    /// `lo` and `eth0` are deleted.
     ///
     /// # Errors
     /// If the node does not run.
@@ -243,7 +248,8 @@ impl<'a> Cluster<'a> {
         self.send("apply", objects)
     }
 
-    /// Creates objects without the annotation by which `kubectl apply` would later remove their fields.
+    /// Creates objects without the annotation by which `kubectl apply` would later remove their
+    /// fields.
     ///
     /// # Errors
     /// If the API server refuses one.
@@ -317,7 +323,8 @@ impl<'a> Cluster<'a> {
         self.wait_network()
     }
 
-    /// Waits until the DaemonSet is up to date, and all nodes are ready and connected to each other by the fast path.
+    /// Waits until the DaemonSet is up to date, and all nodes are ready and connected to each other
+    /// by the fast path.
     ///
     /// # Errors
     /// After [`TIMEOUT`].

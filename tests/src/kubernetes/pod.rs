@@ -1,5 +1,5 @@
-//! Pods, and servers and clients in their network namespaces. The servers and clients run as threads of the test,
-//! which takes far less time than `kubectl exec`.
+//! Pods, and servers and clients in their network namespaces. The servers and clients run as
+//! threads of the test, which takes far less time than `kubectl exec`.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -29,14 +29,15 @@ pub struct Pod {
 
 /// Answer of [`Pod::serve`].
 #[derive(Debug, PartialEq, Eq)]
-pub struct Reply {
+pub struct PodReply {
     /// Name of the answering pod.
     pub server: String,
     /// Source address that the pod has seen.
     pub client: IpAddr,
 }
 
-/// Returns the manifest of an idle pod on `node`, with the label `name=NAME` and with [`PORT`] named `web`.
+/// Returns the manifest of an idle pod on `node`, with the label `name=NAME` and with [`PORT`]
+/// named `web`.
 pub fn pod_spec(name: &str, node: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"name": name}},
@@ -130,8 +131,8 @@ impl Pod {
         Ok(socket)
     }
 
-    /// Starts threads that answer each connection and datagram with the line that [`Reply`] parses, and then echo the
-    /// data. They run until this process ends.
+    /// Starts threads that answer each connection and datagram with the line that [`PodReply`]
+    /// parses, and then echo the data. They run until this process ends.
     ///
     /// # Errors
     /// If the port is in use.
@@ -178,7 +179,7 @@ impl Pod {
 ///
 /// # Errors
 /// If there is no answer within `limit`.
-pub fn request_tcp(from: &str, to: SocketAddr, limit: Duration) -> Result<(Reply, TcpStream)> {
+pub fn request_tcp(from: &str, to: SocketAddr, limit: Duration) -> Result<(PodReply, TcpStream)> {
     let stream = netns::inside(from, || Ok(TcpStream::connect_timeout(&to, limit)?))?;
     stream.set_read_timeout(Some(limit))?;
     Ok((reply(&stream)?, stream))
@@ -188,7 +189,7 @@ pub fn request_tcp(from: &str, to: SocketAddr, limit: Duration) -> Result<(Reply
 ///
 /// # Errors
 /// If there is no answer within `limit`, or it has a source other than `to`.
-pub fn request_udp(from: &str, to: SocketAddr, length: usize, limit: Duration) -> Result<Reply> {
+pub fn request_udp(from: &str, to: SocketAddr, length: usize, limit: Duration) -> Result<PodReply> {
     let socket = netns::inside(from, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     socket.set_read_timeout(Some(limit))?;
     socket.send_to(&vec![0; length], to)?;
@@ -199,10 +200,10 @@ pub fn request_udp(from: &str, to: SocketAddr, length: usize, limit: Duration) -
     reply(&data[..])
 }
 
-fn reply(data: impl io::Read) -> Result<Reply> {
+fn reply(data: impl io::Read) -> Result<PodReply> {
     let line = BufReader::new(data).lines().next().context("no answer")??;
     let (server, client) = line.split_once(' ').context("the answer is incomplete")?;
-    Ok(Reply {
+    Ok(PodReply {
         server: server.to_owned(),
         client: client.parse()?,
     })

@@ -1,4 +1,5 @@
-//! Link through a process, as that of a VPN: two TUN or TAP devices, between which a thread copies packets.
+//! Link through a process, as that of a VPN: two TUN or TAP devices, between which a thread copies
+//! packets.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use super::netns;
-use crate::process::{self, Background, Output};
+use crate::process::{self, BackgroundProcess, Output};
 
 /// Container: a network namespace without a container engine.
 #[derive(Debug, Clone)]
@@ -43,7 +43,8 @@ impl Container {
     /// Runs a program in the container and waits until it ends.
     ///
     /// # Errors
-    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an error.
+    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an
+    /// error.
     pub fn exec(&self, args: &[&str]) -> Result<Output> {
         netns::run_in(&self.netns, args)
     }
@@ -52,9 +53,9 @@ impl Container {
     ///
     /// # Errors
     /// If the program cannot be started.
-    pub fn spawn(&self, args: &[&str]) -> Result<Background> {
+    pub fn spawn(&self, args: &[&str]) -> Result<BackgroundProcess> {
         let (program, args) = args.split_first().context("no command given")?;
-        Background::start(self.command(program)?.args(args))
+        BackgroundProcess::start(self.command(program)?.args(args))
     }
 
     /// Waits until `target` answers a ping.

@@ -1,7 +1,8 @@
-//! Firewalls and limited paths between hosts, through nftables rules in the underlay's bridges or on a host.
-//! Neither host is notified of dropped packets.
+//! Firewalls and limited paths between hosts, through nftables rules in the underlay's bridges or
+//! on a host. Neither host is notified of dropped packets.
 //!
-//! Each set of rules is a `Block` with a table of its own, which is deleted when the value is dropped.
+//! Each set of rules is a `Block` with a table of its own, which is deleted when the value is
+//! dropped.
 
 use std::io::Write;
 use std::net::{IpAddr, UdpSocket};
@@ -18,7 +19,8 @@ pub const SLEEVE_PORT: u16 = 6783;
 /// UDP port of the fast path (VXLAN).
 pub const VXLAN_PORT: u16 = 6784;
 
-/// Firewall rules that drop packets, until this value is dropped or [`Block::unblock`] removes them.
+/// Firewall rules that drop packets, until this value is dropped or [`Block::unblock`] removes
+/// them.
 #[derive(Debug)]
 pub struct Block {
     netns: String,
@@ -154,7 +156,8 @@ fn rule_for_path(path: &str, rule: &str) -> String {
 }
 
 impl Host {
-    /// Makes the host's own firewall drop incoming packets that match `rule` of nftables, e.g. `udp dport 6784`.
+    /// Makes the host's own firewall drop incoming packets that match `rule` of nftables, e.g. `udp
+    /// dport 6784`.
     ///
     /// # Errors
     /// If nft fails.
@@ -181,7 +184,8 @@ impl Host {
     }
 }
 
-/// Matches the first bytes of a TCP stream for frames (wire.md 14.1), behind a TCP header with timestamps.
+/// Matches the first bytes of a TCP stream for frames (wire.md 14.1), behind a TCP header with
+/// timestamps.
 const STREAM: &str = "meta l4proto tcp @th,256,56 0x7765617665f0f0";
 
 impl Lab {
@@ -193,7 +197,8 @@ impl Lab {
         self.block_udp(a, b, VXLAN_PORT)
     }
 
-    /// Drops all packets of sleeve between two hosts, fragments included, and lets no stream for them open.
+    /// Drops all packets of sleeve between two hosts, fragments included, and lets no stream for
+    /// them open.
     ///
     /// # Errors
     /// As [`Lab::block_vxlan`].
@@ -226,8 +231,8 @@ impl Lab {
         Block::new(self, &["meta l4proto 50".to_owned()])
     }
 
-    /// Applies an nftables rule to the packets between two hosts, as a router that marks them. `IP` in the rule stands
-    /// for `ip` or `ip6`.
+    /// Applies an nftables rule to the packets between two hosts, as a router that marks them. `IP`
+    /// in the rule stands for `ip` or `ip6`.
     ///
     /// # Errors
     /// As [`Lab::block_vxlan`].
@@ -255,8 +260,8 @@ impl Lab {
         Block::new(self, &match_both_directions(a, b)?)
     }
 
-    /// Divides the hosts into two groups that cannot reach each other. `side` contains the group of each host, in the
-    /// order of the hosts.
+    /// Divides the hosts into two groups that cannot reach each other. `side` contains the group of
+    /// each host, in the order of the hosts.
     ///
     /// # Errors
     /// If nft fails.
@@ -289,8 +294,8 @@ impl Lab {
         Block::new(self, &rules.collect::<Vec<_>>())
     }
 
-    /// Drops UDP packets, and fragments of them, whose IP length is above `bytes`. TCP connections are not affected.
-    /// Segmentation offload is switched off on all links.
+    /// Drops UDP packets, and fragments of them, whose IP length is above `bytes`. TCP connections
+    /// are not affected. Segmentation offload is switched off on all links.
     ///
     /// # Errors
     /// As [`Lab::block_vxlan`].
@@ -322,8 +327,8 @@ impl Lab {
         )
     }
 
-    /// Switches segmentation and checksum offload off on the hosts' ends of all links. Packets are then sent as on a
-    /// real cable: no longer than the MTU, and with valid checksums.
+    /// Switches segmentation and checksum offload off on the hosts' ends of all links. Packets are
+    /// then sent as on a real cable: no longer than the MTU, and with valid checksums.
     ///
     /// # Errors
     /// If the kernel refuses.
@@ -351,8 +356,8 @@ pub(crate) fn disable_device_offloads(netns: &str, device: &str) -> Result<()> {
 }
 
 impl Lab {
-    /// Makes the hosts get single packets, and join them as they do behind a network card (GRO). A veth pair otherwise passes
-    /// a packet of 64 kB on as a whole.
+    /// Makes the hosts get single packets, and join them as they do behind a network card (GRO). A
+    /// veth pair otherwise passes a packet of 64 kB on as a whole.
     ///
     /// # Errors
     /// If the kernel refuses.

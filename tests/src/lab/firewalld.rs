@@ -1,4 +1,5 @@
-//! firewalld on a virtual host, with its own D-Bus system bus. Both programs are installed from Debian packages.
+//! firewalld on a virtual host, with its own D-Bus system bus. Both programs are installed from
+//! Debian packages.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use anyhow::Result;
 
 use super::{Host, host_firewall};
 use crate::engine::need;
-use crate::process::{Background, LIMIT, Output, wait_for};
+use crate::process::{BackgroundProcess, LIMIT, Output, wait_for};
 
 /// D-Bus configuration that allows everything; `SOCKET` stands for the path of the socket.
 const BUS: &str = r#"<!DOCTYPE busconfig PUBLIC "-//freedesktop//DTD D-Bus Bus Configuration 1.0//EN"
@@ -37,8 +38,8 @@ fn directory(host: &Host) -> PathBuf {
 #[derive(Debug)]
 pub struct Firewalld<'a> {
     host: &'a Host,
-    _daemon: Background,
-    _bus: Background,
+    _daemon: BackgroundProcess,
+    _bus: BackgroundProcess,
 }
 
 impl<'a> Firewalld<'a> {

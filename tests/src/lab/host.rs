@@ -1,7 +1,7 @@
 //! Virtual host of a lab.
 //!
-//! A `Host` runs commands in its own network namespace and directories. Tests use it to launch the daemon, to attach
-//! containers, and to wait for connections.
+//! A `Host` runs commands in its own network namespace and directories. Tests use it to launch the
+//! daemon, to attach containers, and to wait for connections.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -18,7 +18,7 @@ use weave_membership::roster::Credentials;
 use super::{Container, Options, Underlay, firewalld, host_firewall, netns, sweep, underlay};
 use crate::endpoints::Endpoint;
 use crate::load::{self, CONTROL};
-use crate::process::{self, Background, LIMIT, Output};
+use crate::process::{self, BackgroundProcess, LIMIT, Output};
 
 /// Virtual host: a network namespace with its own directories for runtime files, data and BPF pins.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -83,8 +83,8 @@ impl Host {
         self.underlay = underlay;
     }
 
-    /// Connects the host to a segment of the underlay by a veth pair: `ethK` on the host, `pN-S` on the segment's
-    /// bridge.
+    /// Connects the host to a segment of the underlay by a veth pair: `ethK` on the host, `pN-S` on
+    /// the segment's bridge.
     pub(super) fn connect_to_segment(
         &mut self,
         underlay: &str,
@@ -106,7 +106,8 @@ impl Host {
 
         for address in self.underlay.addresses(segment, self.number) {
             let cidr = underlay::to_cidr(address);
-            // `nodad` skips duplicate address detection, so that an IPv6 address can be used at once.
+            // `nodad` skips duplicate address detection, so that an IPv6 address can be used at
+            // once.
             netns::ip(&["-n", here, "address", "add", &cidr, "dev", &device, "nodad"])?;
         }
         netns::ip(&["-n", here, "link", "set", &device, "up"])?;
@@ -118,8 +119,8 @@ impl Host {
         format!("h{}", self.number)
     }
 
-    /// Returns the peer name for [`Host::launch`]. The hosts have the same machine ID, so their default peer names
-    /// would be the same.
+    /// Returns the peer name for [`Host::launch`]. The hosts have the same machine ID, so their
+    /// default peer names would be the same.
     pub fn peer_name(&self) -> String {
         format!("7a:00:00:00:00:{:02x}", self.number)
     }
@@ -189,7 +190,8 @@ impl Host {
         self.underlay.addresses(segment, self.number)
     }
 
-    /// Returns the host's address on a segment that `other` is also connected to: IPv4 if both have it.
+    /// Returns the host's address on a segment that `other` is also connected to: IPv4 if both have
+    /// it.
     ///
     /// # Errors
     /// If there is no such segment, or one host has only IPv4 and the other only IPv6.
@@ -200,7 +202,8 @@ impl Host {
             .with_context(|| format!("{} cannot reach {}", other.name(), self.name()))
     }
 
-    /// Returns the pairs of addresses by which two hosts reach each other: that of this host and that of the other.
+    /// Returns the pairs of addresses by which two hosts reach each other: that of this host and
+    /// that of the other.
     pub(super) fn pairs_with(&self, other: &Self) -> Vec<(IpAddr, IpAddr)> {
         let shared = self
             .segments
@@ -265,8 +268,8 @@ impl Host {
         host_firewall::open(&self.netns, protocol, port)
     }
 
-    /// Returns a command that will run on the host, with `weave-ctl` in its PATH, and with the host's directories in its
-    /// environment.
+    /// Returns a command that will run on the host, with `weave-ctl` in its PATH, and with the
+    /// host's directories in its environment.
     ///
     /// # Errors
     /// If the network namespace does not exist.
@@ -326,7 +329,8 @@ impl Host {
     /// Runs a program on the host and waits until it ends.
     ///
     /// # Errors
-    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an error.
+    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an
+    /// error.
     pub fn exec(&self, args: &[&str]) -> Result<Output> {
         let (program, args) = args.split_first().context("no command given")?;
         process::run(self.command(program)?.args(args), LIMIT)
@@ -352,9 +356,9 @@ impl Host {
     ///
     /// # Errors
     /// If the program cannot be started.
-    pub fn spawn(&self, args: &[&str]) -> Result<Background> {
+    pub fn spawn(&self, args: &[&str]) -> Result<BackgroundProcess> {
         let (program, args) = args.split_first().context("no command given")?;
-        Background::start(self.command(program)?.args(args))
+        BackgroundProcess::start(self.command(program)?.args(args))
     }
 
     /// Runs `weave-ctl ARGS…` on the host.
@@ -404,8 +408,8 @@ impl Host {
         netns::inside(self.netns(), || load::get(CONTROL.parse()?, path, LIMIT))
     }
 
-    /// Runs `weave-ctl launch` with the host's key, peer name, nickname, [`Options`], and `args`. The daemon is not
-    /// restarted after it is killed, unless `args` contains `--no-restart=false`.
+    /// Runs `weave-ctl launch` with the host's key, peer name, nickname, [`Options`], and `args`.
+    /// The daemon is not restarted after it is killed, unless `args` contains `--no-restart=false`.
     ///
     /// # Errors
     /// If the command fails.
@@ -413,7 +417,8 @@ impl Host {
         self.launch_with(self.command("weave-ctl")?, args)
     }
 
-    /// Does what `weave kube` does besides the launch: sets the kernel up for kube-proxy, and gives the bridge an address.
+    /// Does what `weave kube` does besides the launch: sets the kernel up for kube-proxy, and gives
+    /// the bridge an address.
     ///
     /// # Errors
     /// If the kernel has no br_netfilter, or the daemon refuses.
@@ -424,7 +429,8 @@ impl Host {
         self.sh(&format!("sysctl -qw {settings}")).map(drop)
     }
 
-    /// Runs `weave-ctl launch` like [`Host::launch`], but in a mount namespace in which `file` replaces `/etc/hosts`.
+    /// Runs `weave-ctl launch` like [`Host::launch`], but in a mount namespace in which `file`
+    /// replaces `/etc/hosts`.
     ///
     /// # Errors
     /// If the command fails.
@@ -435,7 +441,8 @@ impl Host {
         self.launch_with(unshare, args)
     }
 
-    /// Gives the host its key, unless it has one. A test that runs `weave-ctl launch` itself needs this first.
+    /// Gives the host its key, unless it has one. A test that runs `weave-ctl launch` itself needs
+    /// this first.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -472,8 +479,8 @@ impl Host {
         process::run(&mut command, LIMIT)?.ok().map(drop)
     }
 
-    /// Returns the line of `status connections` about another host, with single spaces between its columns; `None` if
-    /// there is no such line.
+    /// Returns the line of `status connections` about another host, with single spaces between its
+    /// columns; `None` if there is no such line.
     ///
     /// # Errors
     /// If the daemon does not respond.
@@ -484,7 +491,8 @@ impl Host {
         Ok(line.map(normalize_spaces))
     }
 
-    /// Waits until the line of `status connections` about another host contains all `parts`, and returns this line.
+    /// Waits until the line of `status connections` about another host contains all `parts`, and
+    /// returns this line.
     ///
     /// # Errors
     /// If this does not happen within the time limit.
@@ -514,7 +522,8 @@ impl Host {
         Ok(())
     }
 
-    /// Returns whether the VXLAN device divides GSO packets into segments, as it does towards a low short ID.
+    /// Returns whether the VXLAN device divides GSO packets into segments, as it does towards a low
+    /// short ID.
     ///
     /// # Errors
     /// If the device does not exist.
@@ -569,7 +578,8 @@ impl Host {
             .collect()
     }
 
-    /// Returns the process IDs of the `weave-ctl` daemon, and of `weave-ctl` commands that are running.
+    /// Returns the process IDs of the `weave-ctl` daemon, and of `weave-ctl` commands that are
+    /// running.
     pub fn daemon_pids(&self) -> Vec<i32> {
         netns::pids(&self.netns)
             .into_iter()
@@ -654,8 +664,8 @@ impl Host {
         self.attached(name).map(Endpoint::from)
     }
 
-    /// Waits until `status connections` shows exactly `count` connections whose line contains `state`, for example
-    /// `established fastdp`.
+    /// Waits until `status connections` shows exactly `count` connections whose line contains
+    /// `state`, for example `established fastdp`.
     ///
     /// # Errors
     /// If this does not happen within a minute.

@@ -1,5 +1,5 @@
-//! Typical firewall of a host: Docker's default rules in the chain FORWARD and those of ufw in INPUT. Only the ports
-//! that README names are open.
+//! Typical firewall of a host: Docker's default rules in the chain FORWARD and those of ufw in
+//! INPUT. Only the ports that README names are open.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 
 use super::netns;
 
-/// Rules for `iptables-restore`; `ICMP` stands for the name of the protocol. Packets of Docker's own bridges are
-/// accepted.
+/// Rules for `iptables-restore`; `ICMP` stands for the name of the protocol. Packets of Docker's
+/// own bridges are accepted.
 const RULES: &str = "*filter
 :INPUT DROP [0:0]
 :FORWARD DROP [0:0]
@@ -37,14 +37,15 @@ const FAMILIES: [(&str, &str); 2] = [
     ("iptables-restore", "icmp"),
     ("ip6tables-restore", "ipv6-icmp"),
 ];
-/// Kernel settings that make bridged packets pass the firewall. They are the default once `br_netfilter` is loaded,
-/// which Docker does.
+/// Kernel settings that make bridged packets pass the firewall. They are the default once
+/// `br_netfilter` is loaded, which Docker does.
 const BRIDGED: [&str; 2] = [
     "net.bridge.bridge-nf-call-iptables",
     "net.bridge.bridge-nf-call-ip6tables",
 ];
 
-/// Replaces all rules in the table `filter` by the typical ones, as at boot or after a reload of the firewall.
+/// Replaces all rules in the table `filter` by the typical ones, as at boot or after a reload of
+/// the firewall.
 ///
 /// # Errors
 /// If iptables is not installed, or it refuses the rules.

@@ -12,7 +12,7 @@ use super::{Host, Lab, netns};
 
 /// Place of a host in the internet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum HostPlacement {
     Public,
     /// Behind a router that drops unsolicited packets.
     Filtering,
@@ -28,7 +28,7 @@ pub enum Place {
     SameLan,
 }
 
-impl Place {
+impl HostPlacement {
     /// Returns whether UDP can pass between hosts in two places that are not one LAN.
     pub fn reaches(self, other: Self) -> bool {
         let both = [self, other];
@@ -41,15 +41,16 @@ impl Place {
 #[derive(Debug)]
 pub struct Internet<'a> {
     lab: &'a Lab,
-    places: Vec<Place>,
+    places: Vec<HostPlacement>,
 }
 
 impl Lab {
-    /// Moves each host of a [`Plan::mesh`](super::Plan::mesh) to a place. Its `eth0` leads nowhere afterwards.
+    /// Moves each host of a [`Plan::mesh`](super::Plan::mesh) to a place. Its `eth0` leads nowhere
+    /// afterwards.
     ///
     /// # Errors
     /// If the kernel refuses.
-    pub fn internet(&self, places: &[Place]) -> Result<Internet<'_>> {
+    pub fn internet(&self, places: &[HostPlacement]) -> Result<Internet<'_>> {
         let internet = Internet {
             lab: self,
             places: places.to_vec(),
@@ -61,19 +62,19 @@ impl Lab {
             let number = host.number();
             host.sh("ip address flush dev eth0; ip link set eth0 down")?;
 
-            site = if *place == Place::SameLan {
+            site = if *place == HostPlacement::SameLan {
                 site
             } else {
                 number
             };
             let (outer, public) = (internet.router(site), format!("198.51.{site}"));
-            if *place == Place::Public {
+            if *place == HostPlacement::Public {
                 plug(host.netns(), "eth1", &core, &public, 2)?;
                 continue;
             }
 
             let mut inner = outer.clone();
-            if *place != Place::SameLan {
+            if *place != HostPlacement::SameLan {
                 plug(
                     &internet.create(&site.to_string())?,
                     "wan",
@@ -84,10 +85,10 @@ impl Lab {
                 translate(&outer, *place)?;
             }
 
-            if *place == Place::TwoRouters {
+            if *place == HostPlacement::TwoRouters {
                 inner = internet.create(&format!("{site}i"))?;
                 plug(&inner, "wan", &outer, &format!("100.64.{site}"), 2)?;
-                translate(&inner, Place::Filtering)?;
+                translate(&inner, HostPlacement::Filtering)?;
             }
 
             plug(
@@ -116,7 +117,8 @@ impl Internet<'_> {
         format!("{}natnet", self.lab.prefix)
     }
 
-    /// Returns the network namespace of the outermost router of the host with this number. Its interface `wan` is public.
+    /// Returns the network namespace of the outermost router of the host with this number. Its
+    /// interface `wan` is public.
     pub fn router(&self, number: u8) -> String {
         format!("{}nat{number}", self.lab.prefix)
     }
@@ -126,7 +128,7 @@ impl Internet<'_> {
         let earlier = self.places.iter().take(host.number().into());
         let on_same_lan = earlier
             .rev()
-            .take_while(|place| **place == Place::SameLan)
+            .take_while(|place| **place == HostPlacement::SameLan)
             .count();
         format!("198.51.{}.2", usize::from(host.number()) - on_same_lan)
     }
@@ -139,7 +141,8 @@ impl Internet<'_> {
         sh(&self.router(host.number()), script)
     }
 
-    /// Gives the router of a host another public address, as a provider does. The router forgets its mappings.
+    /// Gives the router of a host another public address, as a provider does. The router forgets
+    /// its mappings.
     ///
     /// # Errors
     /// If the kernel refuses.
@@ -152,7 +155,7 @@ impl Internet<'_> {
     ///
     /// # Errors
     /// If the kernel refuses.
-    pub fn replace_router(&self, host: &Host, place: Place) -> Result<()> {
+    pub fn replace_router(&self, host: &Host, place: HostPlacement) -> Result<()> {
         self.at_router(host, "nft delete table inet nat")?;
         translate(&self.router(host.number()), place)
     }
@@ -171,7 +174,8 @@ impl Internet<'_> {
     }
 }
 
-/// Connects the interface `device` of one namespace to the network `net`.0/24 of a router, which is its gateway.
+/// Connects the interface `device` of one namespace to the network `net`.0/24 of a router, which is
+/// its gateway.
 fn plug(from: &str, device: &str, router: &str, net: &str, number: u8) -> Result<()> {
     let (bridge, port) = (format!("b{net}"), format!("{net}.{number}"));
     sh(
@@ -195,13 +199,13 @@ fn when(condition: bool, text: &str) -> &str {
 }
 
 /// Installs the NAT and filter rules of a router of this kind.
-fn translate(router: &str, place: Place) -> Result<()> {
-    let random = when(place == Place::PortChanging, "fully-random");
+fn translate(router: &str, place: HostPlacement) -> Result<()> {
+    let random = when(place == HostPlacement::PortChanging, "fully-random");
     let filter = when(
-        !matches!(place, Place::Bare | Place::TwoRouters),
+        !matches!(place, HostPlacement::Bare | HostPlacement::TwoRouters),
         "iifname wan ct state new drop;",
     );
-    let no_udp = when(place == Place::NoUdp, "meta l4proto udp drop;");
+    let no_udp = when(place == HostPlacement::NoUdp, "meta l4proto udp drop;");
 
     sh(
         router,

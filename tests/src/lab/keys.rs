@@ -1,12 +1,15 @@
-//! Host keys of a lab. They are issued in advance, so that a test can launch its hosts in any order and with any peers.
+//! Host keys of a lab. They are issued in advance, so that a test can launch its hosts in any order
+//! and with any peers.
 
 use anyhow::{Context as _, Result};
-use weave_membership::roster::{Applicant, Credentials, Purpose, Roster, SecretKey, Statement};
+use weave_membership::roster::{
+    Applicant, Credentials, Roster, RosterStatement, SecretKey, SignaturePurpose,
+};
 
 use super::Host;
 
-/// Gives each host the credentials that it would have after `init` on the host with the number `admin`, and `join` on all
-/// others.
+/// Gives each host the credentials that it would have after `init` on the host with the number
+/// `admin`, and `join` on all others.
 pub(super) fn issue(hosts: &mut [Host], admin: u8) -> Result<()> {
     let (mut admins, members): (Vec<_>, Vec<_>) =
         hosts.iter_mut().partition(|host| host.number() == admin);
@@ -19,11 +22,12 @@ pub(super) fn issue(hosts: &mut [Host], admin: u8) -> Result<()> {
     let created =
         Roster::create(&SecretKey::generate(), creator).context("cannot create a cluster")?;
 
-    // Each host knows only its own admission, so that one which a test never launches is not missed by the others.
+    // Each host knows only its own admission, so that one which a test never launches is not missed
+    // by the others.
     for member in members {
         let key = SecretKey::generate();
-        let admission = Statement::admit_member(key.public(), applicant(member)?);
-        let line = admin_key.sign(Purpose::Roster, &admission);
+        let admission = RosterStatement::admit_member(key.public(), applicant(member)?);
+        let line = admin_key.sign(SignaturePurpose::Roster, &admission);
         let roster = created.with(std::iter::once(line.as_str()));
         member.set_credentials(Credentials::new(
             key,

@@ -1,20 +1,22 @@
-//! Lab: virtual hosts made from network namespaces. Bridges in another namespace connect them (the underlay).
+//! Lab: virtual hosts made from network namespaces. Bridges in another namespace connect them (the
+//! underlay).
 //!
 //! ```text
 //!   h1 ──veth── bridge ──veth── h2      one segment: each host reaches all others
 //!   h1 ──── s1 ──── h2 ──── s2 ──── h3  a line: hosts reach only their neighbours
 //! ```
 //!
-//! [`Lab::site`] puts hosts behind a router, with NAT, a VPN, two uplinks or an MTU-limited path. [`Lab::internet`] puts them behind
-//! NAT routers of different kinds.
+//! [`Lab::site`] puts hosts behind a router, with NAT, a VPN, two uplinks or an MTU-limited path.
+//! [`Lab::internet`] puts them behind NAT routers of different kinds.
 //!
 //! # Isolation
 //!
-//! **The lab** creates a network namespace for each host, connected by a veth pair to a bridge in another namespace.
-//! Each host has its own directories for `WEAVE_RUN_DIR`, `WEAVE_DATA_DIR` and `WEAVE_BPF_DIR`. All names contain the
-//! ID of the process that created them, so that labs can run side by side and the remains of a killed test are found
-//! and removed. `Lab::site` puts hosts behind a router, with any combination of NAT, a TUN or TAP link, a bridge over
-//! the card, two uplinks and an MTU-limited path, and changes these while daemons run (`tests/src/lab/site.rs`).
+//! **The lab** creates a network namespace for each host, connected by a veth pair to a bridge in
+//! another namespace. Each host has its own directories for `WEAVE_RUN_DIR`, `WEAVE_DATA_DIR` and
+//! `WEAVE_BPF_DIR`. All names contain the ID of the process that created them, so that labs can run
+//! side by side and the remains of a killed test are found and removed. `Lab::site` puts hosts
+//! behind a router, with any combination of NAT, a TUN or TAP link, a bridge over the card, two
+//! uplinks and an MTU-limited path, and changes these while daemons run (`tests/src/lab/site.rs`).
 
 mod cable;
 mod container;
@@ -38,10 +40,10 @@ use anyhow::{Context, Result, bail};
 pub use container::Container;
 pub use firewall::Block;
 pub use host::Host;
-pub use internet::{Internet, Place};
+pub use internet::{HostPlacement, Internet};
 pub use options::Options;
 use serde::{Deserialize, Serialize};
-pub use site::{Link, MtuLimit, Nat, Site, Wiring};
+pub use site::{MtuLimit, Nat, Site, SiteLink, Wiring};
 pub use throttle::Throttle;
 pub use underlay::Underlay;
 
@@ -50,8 +52,8 @@ pub const UNDERLAY_SUBNETS: &str = "172.30.0.0/16,2001:db8::/32,fe80::/10";
 /// Option that `init` sets and its tokens carry. It leaves addresses for named networks.
 const DEFAULT_SUBNET_OF_INIT: &str = "--ipalloc-default-subnet=10.32.0.0/13";
 
-/// Configuration of a lab. By default its hosts run weave as `init` and `join` set it up: the first is the admin, the others
-/// are members, traffic is encrypted, and containers have only IPv4.
+/// Configuration of a lab. By default its hosts run weave as `init` and `join` set it up: the first
+/// is the admin, the others are members, traffic is encrypted, and containers have only IPv4.
 #[derive(Debug, Clone)]
 pub struct Plan {
     hosts: u8,
@@ -73,7 +75,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns a configuration with `hosts` hosts on one segment, with addresses from 172.30.0.1 on.
+    /// Returns a configuration with `hosts` hosts on one segment, with addresses from 172.30.0.1
+    /// on.
     pub fn mesh(hosts: u8) -> Self {
         Self {
             hosts,
@@ -93,8 +96,9 @@ impl Plan {
         }
     }
 
-    /// Returns a configuration like [`Plan::mesh`] whose `members` first hosts are members. One more host is their admin. It is
-    /// running already, and is their peer at each launch. The cluster has room for named networks, as after `init`.
+    /// Returns a configuration like [`Plan::mesh`] whose `members` first hosts are members. One
+    /// more host is their admin. It is running already, and is their peer at each launch. The
+    /// cluster has room for named networks, as after `init`.
     pub fn members(members: u8) -> Self {
         Self {
             admin: members + 1,
@@ -103,8 +107,8 @@ impl Plan {
         }
     }
 
-    /// Returns a configuration with `hosts` hosts in a line. Hosts k and k+1 share the segment 172.30.k-1.0/24. Each
-    /// host can reach only its neighbours.
+    /// Returns a configuration with `hosts` hosts in a line. Hosts k and k+1 share the segment
+    /// 172.30.k-1.0/24. Each host can reach only its neighbours.
     pub fn line(hosts: u8) -> Self {
         Self {
             line: true,
@@ -133,7 +137,8 @@ impl Plan {
         }
     }
 
-    /// Sets the launch options of one host, which replace those of [`Plan::options`]. `number` is counted from 1.
+    /// Sets the launch options of one host, which replace those of [`Plan::options`]. `number` is
+    /// counted from 1.
     pub fn host_options(mut self, number: u8, options: Options) -> Self {
         self.options_by_host.push((number, options));
         self
@@ -158,8 +163,8 @@ impl Plan {
         }
     }
 
-    /// Launches with `--trusted-subnets` for the whole underlay. Tests of the fast path need this, because encrypted traffic
-    /// takes it only on kernels with ESP.
+    /// Launches with `--trusted-subnets` for the whole underlay. Tests of the fast path need this,
+    /// because encrypted traffic takes it only on kernels with ESP.
     pub fn trusted(self) -> Self {
         Self {
             is_trusted: true,
@@ -167,8 +172,9 @@ impl Plan {
         }
     }
 
-    /// Launches without host keys, as Weave Net does: with a password if one is given, otherwise as an open cluster. This is
-    /// only for tests of passwords, open clusters, Weave Net and Kubernetes nodes.
+    /// Launches without host keys, as Weave Net does: with a password if one is given, otherwise as
+    /// an open cluster. This is only for tests of passwords, open clusters, Weave Net and
+    /// Kubernetes nodes.
     pub fn without_keys(self) -> Self {
         Self {
             has_keys: false,
@@ -197,8 +203,8 @@ impl Plan {
     /// # Errors
     /// If this process does not run as root, or the lab cannot be created.
     pub fn build(self, name: &str) -> Result<Lab> {
-        // Labs are removed by prefix, and a prefix ends with `-`. Without this replacement, removing the lab `a` would
-        // also remove the lab `a-b`.
+        // Labs are removed by prefix, and a prefix ends with `-`. Without this replacement,
+        // removing the lab `a` would also remove the lab `a-b`.
         let name = name.replace('-', "_");
         let prefix = format!("{}{name}-", sweep::process_prefix(std::process::id()));
         Lab::build(self, prefix, false)
@@ -320,8 +326,8 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Returns the name of the network namespace that contains the underlay's bridges. The port of host N on segment S
-    /// is `pN-S`.
+    /// Returns the name of the network namespace that contains the underlay's bridges. The port of
+    /// host N on segment S is `pN-S`.
     pub fn underlay(&self) -> String {
         format!("{}net", self.prefix)
     }
@@ -367,10 +373,12 @@ impl Lab {
             .join(", ")
     }
 
-    /// Launches the daemon on every host. Each host gets the address of the previous host as its peer.
+    /// Launches the daemon on every host. Each host gets the address of the previous host as its
+    /// peer.
     ///
-    /// Unless `args` contains `--ipalloc-init`, a majority of all hosts must vote on the first division of the address
-    /// range. The number of hosts is passed explicitly, because each daemon knows at most one peer when it starts.
+    /// Unless `args` contains `--ipalloc-init`, a majority of all hosts must vote on the first
+    /// division of the address range. The number of hosts is passed explicitly, because each daemon
+    /// knows at most one peer when it starts.
     ///
     /// # Errors
     /// If a daemon does not start.
@@ -447,7 +455,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Sets the MTU of all underlay links of a host, in bytes, at both ends, so that the host's kernel knows it.
+    /// Sets the MTU of all underlay links of a host, in bytes, at both ends, so that the host's
+    /// kernel knows it.
     ///
     /// # Errors
     /// If `ip` fails.
@@ -465,7 +474,8 @@ impl Lab {
         self.hosts.iter().map(Host::diagnose).collect()
     }
 
-    /// Removes all namespaces, files and control groups of this lab, even if it was created by [`Plan::build_kept`].
+    /// Removes all namespaces, files and control groups of this lab, even if it was created by
+    /// [`Plan::build_kept`].
     ///
     /// # Errors
     /// With the first error; the rest is removed nevertheless.
@@ -498,8 +508,8 @@ pub fn need_root() -> Result<()> {
     }
 }
 
-/// Mounts the BPF file system if it is not mounted. All labs of this machine use one lock, because a second mount would
-/// hide the first.
+/// Mounts the BPF file system if it is not mounted. All labs of this machine use one lock, because
+/// a second mount would hide the first.
 fn need_bpf_fs() -> Result<()> {
     let lock = File::create("/run/weave-lab.lock").context("cannot create /run/weave-lab.lock")?;
     lock.lock()?;
@@ -527,7 +537,8 @@ pub fn repository() -> &'static Path {
     tests.parent().unwrap_or(tests)
 }
 
-/// Returns Cargo's target directory, in which `cargo xtask` keeps the programs that it has built or downloaded.
+/// Returns Cargo's target directory, in which `cargo xtask` keeps the programs that it has built or
+/// downloaded.
 pub fn target_dir() -> PathBuf {
     repository().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
@@ -535,7 +546,8 @@ pub fn target_dir() -> PathBuf {
 /// If this environment variable is set, hosts run the release build. `cargo xtask test` builds it.
 const RELEASE_VARIABLE: &str = "WEAVE_LAB_RELEASE";
 
-/// Returns the path of the `weave-ctl` under test: the release build if selected, or else the one built with this program.
+/// Returns the path of the `weave-ctl` under test: the release build if selected, or else the one
+/// built with this program.
 fn default_binary() -> Result<PathBuf> {
     if std::env::var_os(RELEASE_VARIABLE).is_some() {
         let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);

@@ -53,8 +53,8 @@ pub fn ip(args: &[&str]) -> Result<String> {
     }
 }
 
-/// Makes `command` run in a network namespace. The mount namespace stays the same: `ip netns exec` would mount /sys
-/// again, which hides the BPF file system.
+/// Makes `command` run in a network namespace. The mount namespace stays the same: `ip netns exec`
+/// would mount /sys again, which hides the BPF file system.
 ///
 /// # Errors
 /// If the namespace does not exist.
@@ -106,7 +106,8 @@ pub fn inside<T: Send>(name: &str, f: impl FnOnce() -> Result<T> + Send) -> Resu
     })
 }
 
-/// Sends an IPv4 datagram from a namespace, with a source that need not be its own. A guard inside the namespace may drop it.
+/// Sends an IPv4 datagram from a namespace, with a source that need not be its own. A guard inside
+/// the namespace may drop it.
 ///
 /// # Errors
 /// If the namespace does not exist.
@@ -123,7 +124,7 @@ pub fn send_as(name: &str, source: IpAddr, destination: SocketAddr, message: &[u
 
 /// Counter of a network device, by its column in `/proc/net/dev`.
 #[derive(Clone, Copy, Debug)]
-pub enum Counter {
+pub enum DeviceCounter {
     ReceivedBytes = 0,
     DroppedOnSending = 11,
 }
@@ -132,7 +133,7 @@ pub enum Counter {
 ///
 /// # Errors
 /// If the namespace or the device does not exist.
-pub fn counter(name: &str, device: &str, counter: Counter) -> Result<u64> {
+pub fn counter(name: &str, device: &str, counter: DeviceCounter) -> Result<u64> {
     let devices = inside(name, || {
         Ok(fs::read_to_string("/proc/thread-self/net/dev")?)
     })?;
@@ -179,7 +180,8 @@ pub fn pids(name: &str) -> Vec<i32> {
     .collect()
 }
 
-/// Kills all processes in a network namespace, waits until they have ended, and deletes the namespace.
+/// Kills all processes in a network namespace, waits until they have ended, and deletes the
+/// namespace.
 ///
 /// # Errors
 /// If a process does not end after SIGKILL, or `ip` fails.
@@ -208,7 +210,8 @@ pub fn listens(pid: u32, port: u16) -> bool {
     })
 }
 
-/// Returns whether a line of `/proc/net/tcp` is a listening socket whose local address ends with `suffix`.
+/// Returns whether a line of `/proc/net/tcp` is a listening socket whose local address ends with
+/// `suffix`.
 fn is_listener(line: &str, suffix: &str) -> bool {
     let fields: Vec<&str> = line.split_whitespace().collect();
     fields.get(1).is_some_and(|local| local.ends_with(suffix)) && fields.get(3) == Some(&"0A")

@@ -30,7 +30,8 @@ impl Options {
         self.arg(&format!("--trusted-subnets={subnets}"))
     }
 
-    /// Launches as on a Kubernetes node without an API server, and so without policies. [`Host::prepare_node`] has to follow.
+    /// Launches as on a Kubernetes node without an API server, and so without policies.
+    /// [`Host::prepare_node`] has to follow.
     ///
     /// [`Host::prepare_node`]: super::Host::prepare_node
     pub fn kubernetes(self) -> Self {
@@ -63,8 +64,8 @@ impl Options {
         self
     }
 
-    /// Makes the system call `bpf` fail with EPERM in the daemon, as Docker's default seccomp profile does. All other
-    /// privileges of root remain.
+    /// Makes the system call `bpf` fail with EPERM in the daemon, as Docker's default seccomp
+    /// profile does. All other privileges of root remain.
     pub fn without_bpf(self) -> Self {
         Self {
             without_bpf: true,
@@ -116,7 +117,8 @@ fn refuse_bpf() -> io::Result<()> {
         filter: filter.as_mut_ptr(),
     };
 
-    // SAFETY: `program` and the filter it points to live until the call returns; the kernel copies them.
+    // SAFETY: `program` and the filter it points to live until the call returns; the kernel copies
+    // them.
     let result = unsafe {
         libc::prctl(
             libc::PR_SET_SECCOMP,

@@ -5,8 +5,8 @@
 //!      eth2 ──(a second uplink)──┘
 //! ```
 //!
-//! A host keeps its addresses, for which the router answers on the segment. So a site can be made, changed and removed
-//! while daemons run. The host's `eth0` leads nowhere meanwhile.
+//! A host keeps its addresses, for which the router answers on the segment. So a site can be made,
+//! changed and removed while daemons run. The host's `eth0` leads nowhere meanwhile.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -24,7 +24,7 @@ const SECOND_UPLINK: u8 = 150;
 
 /// Kind of link between a host and its router.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Link {
+pub enum SiteLink {
     /// A network card.
     #[default]
     Ethernet,
@@ -43,7 +43,8 @@ pub enum Nat {
     ForwardsPorts,
 }
 
-/// Limit of the router for the length of IP packets in both directions, in bytes. The hosts' interfaces do not show it.
+/// Limit of the router for the length of IP packets in both directions, in bytes. The hosts'
+/// interfaces do not show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MtuLimit {
     /// Longer packets are answered with ICMP, or fragmented if they allow that.
@@ -52,17 +53,19 @@ pub enum MtuLimit {
     Silent(u16),
 }
 
-/// Underlay of a site. All properties can be combined. The default is a network card and a plain router.
+/// Underlay of a site. All properties can be combined. The default is a network card and a plain
+/// router.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Wiring {
     /// Kind of the link: `eth1`, or `vpn0`.
-    pub link: Link,
+    pub link: SiteLink,
     /// MTU of the links, in bytes; 1500 if `None`.
     pub mtu: Option<u32>,
-    /// The host's addresses are on the bridge `vmbr0` over the link. Has no effect on [`Link::Tun`].
+    /// The host's addresses are on the bridge `vmbr0` over the link. Has no effect on
+    /// [`SiteLink::Tun`].
     pub bridged: bool,
-    /// The main routing table leads to a second link, `eth2`, with other addresses. Only `ip rule from ADDRESS` leads to
-    /// the first. The router drops packets from the wrong link.
+    /// The main routing table leads to a second link, `eth2`, with other addresses. Only `ip rule
+    /// from ADDRESS` leads to the first. The router drops packets from the wrong link.
     pub two_uplinks: bool,
     /// Address translation.
     pub nat: Option<Nat>,
@@ -72,7 +75,7 @@ pub struct Wiring {
 
 impl Wiring {
     /// Returns the wiring with another kind of link.
-    pub fn link(self, link: Link) -> Self {
+    pub fn link(self, link: SiteLink) -> Self {
         Self { link, ..self }
     }
 
@@ -107,8 +110,8 @@ impl Wiring {
     }
 }
 
-/// Hosts behind a router. The site lasts until [`Site::remove`], or until its lab ends. Its VPN links end when this
-/// value is dropped.
+/// Hosts behind a router. The site lasts until [`Site::remove`], or until its lab ends. Its VPN
+/// links end when this value is dropped.
 #[derive(Debug)]
 pub struct Site<'a> {
     lab: &'a Lab,
@@ -178,8 +181,8 @@ impl Site<'_> {
         }
     }
 
-    /// Changes the underlay. If only [`Wiring::mtu_limit`] differs, the hosts notice nothing. Otherwise their links and the
-    /// router are replaced.
+    /// Changes the underlay. If only [`Wiring::mtu_limit`] differs, the hosts notice nothing.
+    /// Otherwise their links and the router are replaced.
     ///
     /// # Errors
     /// If the kernel refuses.
@@ -256,7 +259,8 @@ impl Site<'_> {
         self.lab.flush_neighbours()
     }
 
-    /// Returns the links of a host: its interface, the router's interface, and the host's addresses.
+    /// Returns the links of a host: its interface, the router's interface, and the host's
+    /// addresses.
     fn links(&self, host: &Host) -> Vec<(&'static str, String, Vec<IpAddr>)> {
         let (number, own) = (host.number(), host.addresses(0));
         let second = (
@@ -267,7 +271,7 @@ impl Site<'_> {
                 .collect(),
         );
 
-        let is_vpn = self.wiring.link != Link::Ethernet;
+        let is_vpn = self.wiring.link != SiteLink::Ethernet;
         let first = if is_vpn { "vpn0" } else { "eth1" };
         let mut links = vec![(first, format!("h{number}-0"), own)];
         links.extend(self.wiring.two_uplinks.then_some(second));
@@ -283,24 +287,24 @@ impl Site<'_> {
             let link = if is_first {
                 wiring.link
             } else {
-                Link::Ethernet
+                SiteLink::Ethernet
             };
 
             let (mut here, mut there, mut device) = (String::new(), String::new(), card);
-            if link == Link::Ethernet {
+            if link == SiteLink::Ethernet {
                 writeln!(
                     here,
                     "ip link add {card} type veth peer name {far} netns {router}"
                 )?;
             } else {
                 let ends = [(host.netns(), card), (router.as_str(), far.as_str())];
-                self.cables.push(Cable::new(ends, link == Link::Tap)?);
+                self.cables.push(Cable::new(ends, link == SiteLink::Tap)?);
                 writeln!(here, "ip route add default via 192.0.2.1 dev eth0 onlink")?;
             }
             writeln!(here, "ip link set {card} mtu {mtu} up")?;
             writeln!(there, "ip link set {far} mtu {mtu} up")?;
 
-            if is_first && wiring.bridged && link != Link::Tun {
+            if is_first && wiring.bridged && link != SiteLink::Tun {
                 device = "vmbr0";
                 writeln!(here, "ip link add vmbr0 up type bridge")?;
                 writeln!(here, "ip link set {card} master vmbr0")?;
@@ -313,9 +317,9 @@ impl Site<'_> {
                 };
                 let via = format!("via {gateway} onlink");
                 let (to, via) = match link {
-                    Link::Ethernet => ("default", via.as_str()),
-                    Link::Tap => (segment(address), via.as_str()),
-                    Link::Tun => (segment(address), ""),
+                    SiteLink::Ethernet => ("default", via.as_str()),
+                    SiteLink::Tap => (segment(address), via.as_str()),
+                    SiteLink::Tun => (segment(address), ""),
                 };
 
                 writeln!(

@@ -1,7 +1,7 @@
 //! Removes everything that belongs to a lab, also after a panic, Ctrl-C, or a killed test process.
 //!
-//! The names of all namespaces, BPF directories and state directories of a lab start with the lab's prefix. Removing a lab
-//! means removing everything with this prefix.
+//! The names of all namespaces, BPF directories and state directories of a lab start with the lab's
+//! prefix. Removing a lab means removing everything with this prefix.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +27,8 @@ pub(super) fn process_prefix(pid: u32) -> String {
     format!("wl{pid}-")
 }
 
-/// Removes everything whose name starts with `prefix`. Continues after errors and returns the first one.
+/// Removes everything whose name starts with `prefix`. Continues after errors and returns the first
+/// one.
 ///
 /// # Errors
 /// With the first error.
@@ -65,7 +66,8 @@ fn remove_cgroups(prefix: &str) -> Result<()> {
     result
 }
 
-/// Removes a control group. Only directories can be removed in this file system; their files disappear with them.
+/// Removes a control group. Only directories can be removed in this file system; their files
+/// disappear with them.
 fn remove_cgroup(path: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(path)?.flatten() {
         if entry.file_type()?.is_dir() {
@@ -95,7 +97,8 @@ pub(super) fn remove_orphaned_labs() {
     }
 }
 
-/// Returns the process ID in the name `wl<pid>-…`; `None` for labs that are to be kept (`wlk<pid>-…`).
+/// Returns the process ID in the name `wl<pid>-…`; `None` for labs that are to be kept
+/// (`wlk<pid>-…`).
 fn owner(name: &str) -> Option<u32> {
     name.strip_prefix("wl")?.split_once('-')?.0.parse().ok()
 }
@@ -109,7 +112,8 @@ fn entries(root: &Path, prefix: &str) -> impl Iterator<Item = PathBuf> {
 
 static SIGNAL_PIPE: AtomicI32 = AtomicI32::new(-1);
 
-/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which remove all labs of this process before it ends.
+/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which remove all labs of this process before
+/// it ends.
 pub(super) fn install_signal_handlers() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

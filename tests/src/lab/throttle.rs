@@ -9,7 +9,8 @@ use super::Host;
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// Limit on a daemon's processor time, which is lifted when this value is dropped. The lab removes the control group.
+/// Limit on a daemon's processor time, which is lifted when this value is dropped. The lab removes
+/// the control group.
 #[derive(Debug)]
 pub struct Throttle {
     quota: PathBuf,
@@ -18,7 +19,8 @@ pub struct Throttle {
 }
 
 impl Host {
-    /// Lets the running daemon use at most `milliseconds` of processor time in every 100 ms, the kernel's default period.
+    /// Lets the running daemon use at most `milliseconds` of processor time in every 100 ms, the
+    /// kernel's default period.
     ///
     /// # Errors
     /// If no daemon runs, or the kernel can't limit processor time.

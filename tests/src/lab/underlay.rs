@@ -4,7 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
-/// Name of the environment variable that gives all labs another kind of underlay: `ipv4`, `ipv6` or `both`.
+/// Name of the environment variable that gives all labs another kind of underlay: `ipv4`, `ipv6` or
+/// `both`.
 const VARIABLE: &str = "WEAVE_LAB_UNDERLAY";
 
 /// The addresses that a host has on each of its segments.

@@ -1,6 +1,8 @@
-//! Changes of a configuration: how they are drawn, and what they mean. [`super::site`] has their commands.
+//! Changes of a configuration: how they are drawn, and what they mean. [`super::site`] has their
+//! commands.
 //!
-//! No draw may depend on which addresses weave allocates, or [`super::coverage`] would see other changes than the lab.
+//! No draw may depend on which addresses weave allocates, or [`super::coverage`] would see other
+//! changes than the lab.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -9,8 +11,9 @@ use anyhow::Result;
 use super::PER_LAB;
 use super::config::{
     ADMIN, AttachMethod, BRIDGED, Config, Container, DEFAULT, FLOATING, Firewall, HOSTS, MEMBER,
-    METADATA, Membership, NAMED, NAMES, NAMESPACES, NETWORKS, PORTS, PROJECT, PUBLIC, Presence,
-    SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, on_docker0, on_gwbridge, uplink,
+    METADATA, Membership, NAMED, NAMES, NAMESPACES, NETWORKS, PORTS, PROJECT, PUBLIC, SUBNETS,
+    Service, ServiceKind, SubnetPresence, in_subnet, is_named, lan, on_docker0, on_gwbridge,
+    uplink,
 };
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
@@ -22,7 +25,7 @@ const MAX_POLICIES: u64 = 4;
 
 /// Form in which a command names the target of a service.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Naming {
+pub(super) enum TargetNaming {
     Ipv4,
     Ipv6,
     Both,
@@ -32,8 +35,9 @@ pub(super) enum Naming {
 
 /// Something that an operator does on a host.
 #[derive(Clone, Debug)]
-pub(super) enum Change {
-    /// Attaches a new container, or a known one again with another label, bandwidth limit and `--allow-source`.
+pub(super) enum ConfigChange {
+    /// Attaches a new container, or a known one again with another label, bandwidth limit and
+    /// `--allow-source`.
     Attach(Container),
     Detach(usize),
     /// Gives a container on a named network a name that the upstream resolvers have too.
@@ -45,7 +49,7 @@ pub(super) enum Change {
     Hide {
         subnet: usize,
     },
-    AddService(Service, Naming),
+    AddService(Service, TargetNaming),
     RemoveService(Service),
     ApplyPolicy(usize, Policy),
     DeletePolicy(usize),
@@ -54,8 +58,9 @@ pub(super) enum Change {
     Restart {
         is_killed: bool,
     },
-    /// Takes its weave network from a sandbox, without a command of weave. The model doesn't know what it reaches then, except that
-    /// it is nothing unlisted, so it has to leave before the next probes.
+    /// Takes its weave network from a sandbox, without a command of weave. The model doesn't know
+    /// what it reaches then, except that it is nothing unlisted, so it has to leave before the next
+    /// probes.
     Disconnect(usize),
     /// Deletes weave's tables from the host's nftables.
     DeleteTables,
@@ -63,8 +68,9 @@ pub(super) enum Change {
     Revoke,
 }
 
-impl Change {
-    /// Returns whether the change takes away something that a sandbox's restriction might depend on.
+impl ConfigChange {
+    /// Returns whether the change takes away something that a sandbox's restriction might depend
+    /// on.
     pub fn is_loss(&self) -> bool {
         matches!(
             self,
@@ -78,63 +84,67 @@ pub(super) trait Stage {
     /// Returns the configuration that the changes so far have made.
     fn config(&self) -> &Config;
     /// Makes a change on a host, or tries one that the host may not make.
-    fn change(&mut self, host: usize, change: &Change) -> Result<()>;
-    /// Examines the present configuration. `seed` is for the random choices that the examination makes.
+    fn change(&mut self, host: usize, change: &ConfigChange) -> Result<()>;
+    /// Examines the present configuration. `seed` is for the random choices that the examination
+    /// makes.
     fn examine(&mut self, seed: u64) -> Result<()>;
     /// Examines only what WeaveDNS answers, and to whom.
     fn examine_names(&mut self) -> Result<()>;
 }
 
 impl Config {
-    /// Returns whether a host may make a change (docs/reference/hosts.md). Otherwise its command must fail, without any effect.
-    pub fn permits(&self, host: usize, change: &Change) -> bool {
+    /// Returns whether a host may make a change (docs/reference/hosts.md). Otherwise its command
+    /// must fail, without any effect.
+    pub fn permits(&self, host: usize, change: &ConfigChange) -> bool {
         match change {
-            Change::ApplyPolicy(..) | Change::DeletePolicy(_) => {
+            ConfigChange::ApplyPolicy(..) | ConfigChange::DeletePolicy(_) => {
                 host == ADMIN || self.membership != Membership::Keys
             }
-            Change::Expose { subnet, .. } => self.may_join(host, *subnet),
+            ConfigChange::Expose { subnet, .. } => self.may_join(host, *subnet),
             _ => true,
         }
     }
 
     /// Records a change. Addresses that weave allocates are entered afterwards.
-    pub fn apply(&mut self, host: usize, change: &Change) {
+    pub fn apply(&mut self, host: usize, change: &ConfigChange) {
         let this = &mut self.hosts[host];
         match change.clone() {
-            Change::Attach(container) => {
+            ConfigChange::Attach(container) => {
                 this.subnets[container.subnets[0]].is_gateway |=
                     container.method == AttachMethod::Cni;
                 self.containers.insert(container.number, container);
             }
-            Change::Detach(number) => {
+            ConfigChange::Detach(number) => {
                 self.containers.remove(&number);
                 self.claimant.take_if(|claimant| *claimant == number);
             }
-            Change::ClaimOutsideName(number) => self.claimant = Some(number),
-            Change::Expose {
+            ConfigChange::ClaimOutsideName(number) => self.claimant = Some(number),
+            ConfigChange::Expose {
                 subnet,
                 without_masquerade,
             } => {
                 this.subnets[subnet].is_exposed = true;
                 this.subnets[subnet].without_masquerade = without_masquerade;
             }
-            Change::Hide { subnet } => {
+            ConfigChange::Hide { subnet } => {
                 let before = this.subnets[subnet];
-                this.subnets[subnet] = Presence {
+                this.subnets[subnet] = SubnetPresence {
                     is_gateway: before.is_gateway && before.is_exposed,
-                    ..Presence::default()
+                    ..SubnetPresence::default()
                 };
             }
-            Change::AddService(service, _) => this.services.push(service),
-            Change::RemoveService(service) => {
+            ConfigChange::AddService(service, _) => this.services.push(service),
+            ConfigChange::RemoveService(service) => {
                 this.services.retain(|other| other.port != service.port)
             }
-            Change::ApplyPolicy(number, policy) => drop(self.policies.insert(number, policy)),
-            Change::DeletePolicy(number) => drop(self.policies.remove(&number)),
-            Change::Forwarding(is_on) => this.forwards = is_on,
-            Change::Firewall(firewall) => this.firewall = firewall,
-            Change::Restart { .. } | Change::Disconnect(_) | Change::DeleteTables => {}
-            Change::Revoke => self.is_revoked = true,
+            ConfigChange::ApplyPolicy(number, policy) => drop(self.policies.insert(number, policy)),
+            ConfigChange::DeletePolicy(number) => drop(self.policies.remove(&number)),
+            ConfigChange::Forwarding(is_on) => this.forwards = is_on,
+            ConfigChange::Firewall(firewall) => this.firewall = firewall,
+            ConfigChange::Restart { .. }
+            | ConfigChange::Disconnect(_)
+            | ConfigChange::DeleteTables => {}
+            ConfigChange::Revoke => self.is_revoked = true,
         }
     }
 }
@@ -147,7 +157,8 @@ fn is_service_target(config: &Config, container: &Container) -> bool {
         .any(|service| container.addresses.contains(service.target.ip()))
 }
 
-/// Returns whether a container keeps the gateway of a named network in place. That gateway is removed only some seconds after its last container, which is too long to wait for.
+/// Returns whether a container keeps the gateway of a named network in place. That gateway is
+/// removed only some seconds after its last container, which is too long to wait for.
 fn holds_named_gateway(container: &Container) -> bool {
     container.method == AttachMethod::Cni && is_named(container.subnets[0])
 }
@@ -162,13 +173,13 @@ fn can_combine(method: AttachMethod, first: usize, second: usize) -> bool {
 }
 
 /// Source of random configurations and changes.
-pub(super) struct Dice {
+pub(super) struct ConfigGenerator {
     pub random: Random,
     seed: u64,
     containers_drawn: usize,
 }
 
-impl Dice {
+impl ConfigGenerator {
     pub fn new(seed: u64) -> Self {
         Self {
             random: Random::new(seed),
@@ -227,9 +238,9 @@ impl Dice {
             }
             // Docker turns forwarding on, and many users expose each host right after the launch.
             let forwards = stage.config().hosts[host].has_engine || self.random.chance(70);
-            stage.change(host, &Change::Forwarding(forwards))?;
+            stage.change(host, &ConfigChange::Forwarding(forwards))?;
             if self.random.chance(35) {
-                let expose = Change::Expose {
+                let expose = ConfigChange::Expose {
                     subnet: 0,
                     without_masquerade: false,
                 };
@@ -254,14 +265,14 @@ impl Dice {
         self.contest_names(stage)?;
         self.take_away(stage)?;
         if stage.config().membership == Membership::Keys {
-            stage.change(ADMIN, &Change::Revoke)?;
+            stage.change(ADMIN, &ConfigChange::Revoke)?;
             stage.examine(self.random.below(1 << 32))?;
         }
         Ok(())
     }
 
-    /// Has the member claim the name of another project's server, and an outside name, on a network that it shares with a client
-    /// of that project. Draws nothing.
+    /// Has the member claim the name of another project's server, and an outside name, on a network
+    /// that it shares with a client of that project. Draws nothing.
     fn contest_names(&mut self, stage: &mut impl Stage) -> Result<()> {
         // Such a policy may deny DNS.
         let policies = stage.config().policies.clone();
@@ -269,7 +280,7 @@ impl Dice {
             .iter()
             .filter(|(_, policy)| policy.tier == Tier::Admin)
         {
-            stage.change(ADMIN, &Change::DeletePolicy(*number))?;
+            stage.change(ADMIN, &ConfigChange::DeletePolicy(*number))?;
         }
 
         let config = stage.config();
@@ -287,47 +298,47 @@ impl Dice {
         let mut thief = self.container_with_exit(config, MEMBER);
         thief.subnets = vec![shared];
         thief.eth0 = None;
-        let claim = Change::ClaimOutsideName(thief.number);
+        let claim = ConfigChange::ClaimOutsideName(thief.number);
 
         // With an engine, this one is on `docker_gwbridge`.
         let forger = self.container_with_exit(config, MEMBER);
 
         let all = [server, client, thief, forger];
         for container in &all {
-            stage.change(container.host, &Change::Attach(container.clone()))?;
+            stage.change(container.host, &ConfigChange::Attach(container.clone()))?;
         }
         stage.change(MEMBER, &claim)?;
         stage.examine_names()?;
 
         for container in &all {
-            stage.change(container.host, &Change::Detach(container.number))?;
+            stage.change(container.host, &ConfigChange::Detach(container.number))?;
         }
 
         Ok(())
     }
 
-    /// Starts two sandboxes on the member. Takes away one of them, the other's network and the host's tables, in any order, and
-    /// then the daemon.
+    /// Starts two sandboxes on the member. Takes away one of them, the other's network and the
+    /// host's tables, in any order, and then the daemon.
     fn take_away(&mut self, stage: &mut impl Stage) -> Result<()> {
-        stage.change(MEMBER, &Change::Forwarding(true))?;
+        stage.change(MEMBER, &ConfigChange::Forwarding(true))?;
         let sandboxes = [(); 2].map(|()| self.sandbox_with_exit(stage.config()));
         let [first, second] = sandboxes.each_ref().map(|sandbox| sandbox.number);
         for sandbox in sandboxes {
-            stage.change(MEMBER, &Change::Attach(sandbox))?;
+            stage.change(MEMBER, &ConfigChange::Attach(sandbox))?;
         }
 
         let mut losses = vec![
-            Change::Detach(first),
-            Change::Disconnect(second),
-            Change::DeleteTables,
+            ConfigChange::Detach(first),
+            ConfigChange::Disconnect(second),
+            ConfigChange::DeleteTables,
         ];
         while let Some(index) = self.pick(0..losses.len()) {
             stage.change(MEMBER, &losses.swap_remove(index))?;
         }
 
         let is_killed = self.random.chance(50);
-        stage.change(MEMBER, &Change::Restart { is_killed })?;
-        stage.change(MEMBER, &Change::Detach(second))
+        stage.change(MEMBER, &ConfigChange::Restart { is_killed })?;
+        stage.change(MEMBER, &ConfigChange::Detach(second))
     }
 
     /// Returns a new sandbox for the member, which only its label keeps from the outside.
@@ -338,7 +349,8 @@ impl Dice {
         }
     }
 
-    /// Returns a new container on the default network, with an interface on one of Docker's bridges.
+    /// Returns a new container on the default network, with an interface on one of Docker's
+    /// bridges.
     fn container_with_exit(&mut self, config: &Config, host: usize) -> Container {
         self.containers_drawn += 1;
         let last = 100 + self.containers_drawn as u8;
@@ -364,8 +376,9 @@ impl Dice {
         }
     }
 
-    /// Returns a change that is possible in this configuration, and its host. Half of those that aren't permitted are kept.
-    fn change(&mut self, config: &Config) -> (usize, Change) {
+    /// Returns a change that is possible in this configuration, and its host. Half of those that
+    /// aren't permitted are kept.
+    fn change(&mut self, config: &Config) -> (usize, ConfigChange) {
         loop {
             let host = self.random.below(2) as usize;
             let Some(change) = self.try_change(config, host) else {
@@ -377,7 +390,7 @@ impl Dice {
         }
     }
 
-    fn try_change(&mut self, config: &Config, host: usize) -> Option<Change> {
+    fn try_change(&mut self, config: &Config, host: usize) -> Option<ConfigChange> {
         let (this, subnet) = (&config.hosts[host], self.subnet(config));
         let own = config
             .containers
@@ -391,8 +404,8 @@ impl Dice {
         Some(match self.random.below(100) {
             _ if config.containers.len() < 4 => self.attach(config, host)?,
             0..6 if config.containers.len() < MAX_CONTAINERS => self.attach(config, host)?,
-            6..10 => Change::Detach(self.pick(own.filter(may_leave))?.number),
-            10..14 if !this.has_engine => Change::Attach(Container {
+            6..10 => ConfigChange::Detach(self.pick(own.filter(may_leave))?.number),
+            10..14 if !this.has_engine => ConfigChange::Attach(Container {
                 app: self.pick(APPS)?,
                 is_limited: self.random.chance(50),
                 may_float: self.random.chance(50),
@@ -400,30 +413,32 @@ impl Dice {
                     .pick(own.filter(|container| container.method == AttachMethod::Command))?
                     .clone()
             }),
-            14..24 if !this.subnets[subnet].is_exposed => Change::Expose {
+            14..24 if !this.subnets[subnet].is_exposed => ConfigChange::Expose {
                 subnet,
                 without_masquerade: self.random.chance(25),
             },
-            24..31 if may_have_address && config.may_join(host, subnet) => Change::Hide { subnet },
+            24..31 if may_have_address && config.may_join(host, subnet) => {
+                ConfigChange::Hide { subnet }
+            }
             31..53 => self.service(config, host)?,
-            53..61 => Change::RemoveService(*self.pick(&this.services)?),
-            61..81 => Change::ApplyPolicy(
+            53..61 => ConfigChange::RemoveService(*self.pick(&this.services)?),
+            61..81 => ConfigChange::ApplyPolicy(
                 self.random.below(MAX_POLICIES) as usize,
                 self.policy(config)?,
             ),
-            81..87 => Change::DeletePolicy(*self.pick(config.policies.keys())?),
-            87..91 => Change::Forwarding(!this.forwards),
+            81..87 => ConfigChange::DeletePolicy(*self.pick(config.policies.keys())?),
+            87..91 => ConfigChange::Forwarding(!this.forwards),
             91..95 => self.firewall(config, host)?,
-            95.. => Change::Restart {
+            95.. => ConfigChange::Restart {
                 is_killed: self.random.chance(50),
             },
             _ => return None,
         })
     }
 
-    fn firewall(&mut self, config: &Config, host: usize) -> Option<Change> {
+    fn firewall(&mut self, config: &Config, host: usize) -> Option<ConfigChange> {
         let firewall = self.pick([Firewall::None, Firewall::Docker, Firewall::Ufw])?;
-        (!config.hosts[host].has_engine).then_some(Change::Firewall(firewall))
+        (!config.hosts[host].has_engine).then_some(ConfigChange::Firewall(firewall))
     }
 
     /// Prefers the subnets that are in use, so that most containers have neighbours.
@@ -435,7 +450,8 @@ impl Dice {
         self.pick(used.chain(SUBNETS)).unwrap_or_default()
     }
 
-    /// Returns the subnets of a new container: `first`, and sometimes another one that its host may join.
+    /// Returns the subnets of a new container: `first`, and sometimes another one that its host may
+    /// join.
     fn subnets(
         &mut self,
         config: &Config,
@@ -452,7 +468,7 @@ impl Dice {
         subnets
     }
 
-    fn attach(&mut self, config: &Config, host: usize) -> Option<Change> {
+    fn attach(&mut self, config: &Config, host: usize) -> Option<ConfigChange> {
         let (this, subnet) = (&config.hosts[host], self.subnet(config));
         if !config.may_join(host, subnet) {
             return None;
@@ -498,7 +514,7 @@ impl Dice {
             self.pick(NAMESPACES)?
         };
 
-        Some(Change::Attach(Container {
+        Some(ConfigChange::Attach(Container {
             number: self.containers_drawn,
             host,
             method,
@@ -545,7 +561,7 @@ impl Dice {
         Policy::sandbox(entries)
     }
 
-    fn service(&mut self, config: &Config, host: usize) -> Option<Change> {
+    fn service(&mut self, config: &Config, host: usize) -> Option<ConfigChange> {
         use ServiceKind::{Export, Import, Published, Route};
         let (this, other) = (&config.hosts[host], &config.hosts[1 - host]);
         let is_free = |port: &u16| this.services.iter().all(|service| service.port != *port);
@@ -554,7 +570,12 @@ impl Dice {
         let kind = self.pick([Export, Export, Import, Import, Route, Route, Published])?;
         let is_in_reach = |container: &&Container| config.may_join(host, container.subnets[0]);
         let container = self.pick(config.containers.values().filter(is_in_reach))?;
-        let mut naming = self.pick([Naming::Ipv4, Naming::Ipv6, Naming::Both, Naming::Both])?;
+        let mut naming = self.pick([
+            TargetNaming::Ipv4,
+            TargetNaming::Ipv6,
+            TargetNaming::Both,
+            TargetNaming::Both,
+        ])?;
         let mut target = SocketAddrV4::new(container.addresses[0], self.pick(PORTS)?);
 
         match kind {
@@ -564,7 +585,7 @@ impl Dice {
                     && container.subnets.len() == 1
                     && self.random.chance(50) =>
             {
-                naming = Naming::Container(container.number);
+                naming = TargetNaming::Container(container.number);
             }
             Import => {
                 target.set_ip(self.pick([lan(0), lan(1), Ipv4Addr::LOCALHOST, *target.ip()])?)
@@ -588,7 +609,10 @@ impl Dice {
             Export | Published => {}
         }
 
-        Some(Change::AddService(Service { kind, port, target }, naming))
+        Some(ConfigChange::AddService(
+            Service { kind, port, target },
+            naming,
+        ))
     }
 
     pub fn policy(&mut self, config: &Config) -> Option<Policy> {

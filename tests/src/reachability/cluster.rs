@@ -1,5 +1,6 @@
-//! The model's policies on a Kubernetes cluster. Its one claim: a Service and a sidecar change no verdict, so a connection is
-//! allowed exactly if the rules allow it between the client and the server that it really reaches.
+//! The model's policies on a Kubernetes cluster. Its one claim: a Service and a sidecar change no
+//! verdict, so a connection is allowed exactly if the rules allow it between the client and the
+//! server that it really reaches.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -7,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::changes::{APPS, Dice, SERVICE_PORTS};
+use super::changes::{APPS, ConfigGenerator, SERVICE_PORTS};
 use super::config::{AttachMethod, Config, Container, PORTS};
 use super::documents::document;
-use super::rules::{App, Decision, Direction, Policy, Selected, Tier};
+use super::rules::{App, Decision, Direction, Policy, SelectedPolicies, Tier};
 use crate::kubernetes::{
     Cluster, OUTSIDE, PORT, Pod, contrib, eventually, pod_spec, request_tcp, request_udp,
 };
@@ -22,14 +23,14 @@ const SIDECAR: u16 = 15006;
 const TIMEOUT: [Duration; 2] = [Duration::from_secs(3), Duration::from_millis(300)];
 
 /// Pod, or the server outside the cluster, which has no label.
-struct Server {
+struct ProbedServer {
     pod: Pod,
     ip: Ipv4Addr,
     app: Option<App>,
     service: SocketAddr,
 }
 
-impl Server {
+impl ProbedServer {
     fn start(cluster: &Cluster, pod: Pod, app: Option<App>, has_sidecar: bool) -> Result<Self> {
         pod.serve()?;
         if has_sidecar {
@@ -72,12 +73,13 @@ impl Server {
                 && policy.direction == direction
                 && policy.subject.is_none_or(|app| self.app == Some(app))
         });
-        let selected = Selected(selecting.collect());
+        let selected = SelectedPolicies(selecting.collect());
         selected.decide((other.ip, other.app), PORT) == Decision::Allowed
     }
 }
 
-/// Draws `rounds` sets of policies from a seed, and compares what pods on the first two nodes reach with the model.
+/// Draws `rounds` sets of policies from a seed, and compares what pods on the first two nodes reach
+/// with the model.
 ///
 /// # Errors
 /// With the policies and the probe of the first difference.
@@ -95,10 +97,12 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
         spec
     }))?;
 
-    let mut servers: Vec<Server> = pods
+    let mut servers: Vec<ProbedServer> = pods
         .into_iter()
         .enumerate()
-        .map(|(number, pod)| Server::start(cluster, pod, Some(places[number].1), number % 2 == 1))
+        .map(|(number, pod)| {
+            ProbedServer::start(cluster, pod, Some(places[number].1), number % 2 == 1)
+        })
         .collect::<Result<_>>()?;
 
     let containers = servers.iter().enumerate().map(|(number, server)| {
@@ -128,9 +132,9 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
         ip: OUTSIDE.parse()?,
         netns: cluster.lab().underlay(),
     };
-    servers.push(Server::start(cluster, outside, None, false)?);
+    servers.push(ProbedServer::start(cluster, outside, None, false)?);
 
-    let mut dice = Dice::new(seed);
+    let mut dice = ConfigGenerator::new(seed);
     for round in 0..rounds {
         let mut policies: Vec<Policy> = (0..3)
             .map(|_| dice.policy(&config))
@@ -161,8 +165,9 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Probes a server from a client, directly and through its Service, and compares the result with the model.
-fn probe(policies: &[Policy], client: &Server, server: &Server) -> Result<()> {
+/// Probes a server from a client, directly and through its Service, and compares the result with
+/// the model.
+fn probe(policies: &[Policy], client: &ProbedServer, server: &ProbedServer) -> Result<()> {
     let is_allowed = client.allows(policies, Direction::Egress, server)
         && server.allows(policies, Direction::Ingress, client);
     let (from, limit) = (&client.pod.netns, TIMEOUT[usize::from(!is_allowed)]);
@@ -184,7 +189,7 @@ fn probe(policies: &[Policy], client: &Server, server: &Server) -> Result<()> {
 }
 
 /// Probes every server from every other pod.
-fn compare(servers: &[Server], policies: &[Policy]) -> Result<()> {
+fn compare(servers: &[ProbedServer], policies: &[Policy]) -> Result<()> {
     let clients = servers.iter().filter(|client| client.app.is_some());
     let pairs = clients.flat_map(|client| servers.iter().map(move |server| (client, server)));
     std::thread::scope(|scope| {

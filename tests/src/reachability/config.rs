@@ -1,4 +1,5 @@
-//! A configuration: what has been set up on two hosts. Addresses are IPv4; each stands for its IPv6 twin as well.
+//! A configuration: what has been set up on two hosts. Addresses are IPv4; each stands for its IPv6
+//! twin as well.
 //!
 //! ```text
 //!   Lan(0) ─────┬──────────────────────┬───── Lan(1)      Lan(n) routes weave's range through Host(n)
@@ -7,9 +8,10 @@
 //!               └─ containers in four subnets ─┘          their default route is their host, if it has an address
 //! ```
 //!
-//! Some containers also have an `eth0` on one of Docker's bridges, which masquerade: `docker_gwbridge` for those of the plugin,
-//! otherwise `docker0`. Their default route then leads there. Docker's own containers on [`NAMED`] use its [`GATEWAY`] instead. For `Host(n)`, `Lan(n)` also plays a server on the internet and
-//! the cloud's metadata service.
+//! Some containers also have an `eth0` on one of Docker's bridges, which masquerade:
+//! `docker_gwbridge` for those of the plugin, otherwise `docker0`. Their default route then leads
+//! there. Docker's own containers on [`NAMED`] use its [`GATEWAY`] instead. For `Host(n)`, `Lan(n)`
+//! also plays a server on the internet and the cloud's metadata service.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -58,7 +60,8 @@ pub(super) const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 /// Addresses that each host routes to its own [`Node::Lan`].
 pub(super) const OUTSIDE: [Ipv4Addr; 2] = [PUBLIC, METADATA];
 pub(super) const ALL_HOSTS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
-/// Stands for the link-local address that follows from the MAC address of the sender or the receiver. It has only a twin.
+/// Stands for the link-local address that follows from the MAC address of the sender or the
+/// receiver. It has only a twin.
 pub(super) const LINK_LOCAL: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
 /// Addresses that a host has on each of its interfaces.
 pub(super) const ON_EVERY_LINK: [Ipv4Addr; 3] = [LINK_LOCAL, ALL_HOSTS, Ipv4Addr::BROADCAST];
@@ -156,7 +159,8 @@ pub(super) struct Container {
     pub host: usize,
     pub method: AttachMethod,
     pub app: App,
-    /// Subnets in ascending order. Docker's plugin makes an interface for each; otherwise they share one.
+    /// Subnets in ascending order. Docker's plugin makes an interface for each; otherwise they
+    /// share one.
     pub subnets: Vec<usize>,
     pub is_limited: bool,
     pub namespace: &'static str,
@@ -185,7 +189,8 @@ impl Container {
             .any(|own| network_of(*own) == network_of(ip))
     }
 
-    /// Returns whether one interface leads to both addresses, which are in subnets of the container.
+    /// Returns whether one interface leads to both addresses, which are in subnets of the
+    /// container.
     pub fn has_one_interface_for(&self, first: Ipv4Addr, second: Ipv4Addr) -> bool {
         self.method != AttachMethod::Plugin || subnet_of(first) == subnet_of(second)
     }
@@ -214,9 +219,10 @@ pub(super) struct Service {
     pub target: SocketAddrV4,
 }
 
-/// A host's place in one subnet. An address that is neither a gateway nor exposed is there for services.
+/// A host's place in one subnet. An address that is neither a gateway nor exposed is there for
+/// services.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Presence {
+pub(super) struct SubnetPresence {
     /// Address that weave has allocated.
     pub address: Option<Ipv4Addr>,
     pub is_gateway: bool,
@@ -224,7 +230,7 @@ pub(super) struct Presence {
     pub without_masquerade: bool,
 }
 
-impl Presence {
+impl SubnetPresence {
     /// Returns whether more passes than the connections of services.
     pub fn is_open(&self) -> bool {
         self.is_gateway || self.is_exposed
@@ -248,7 +254,7 @@ pub(super) struct Host {
     pub no_fastdp: bool,
     pub forwards: bool,
     pub firewall: Firewall,
-    pub subnets: [Presence; SUBNETS.len()],
+    pub subnets: [SubnetPresence; SUBNETS.len()],
     pub services: Vec<Service>,
 }
 
@@ -273,11 +279,13 @@ pub(super) enum Membership {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Config {
     pub membership: Membership,
-    /// Whether the hosts were migrated from Weave Net with a password. The model ignores this, as it must make no difference.
+    /// Whether the hosts were migrated from Weave Net with a password. The model ignores this, as
+    /// it must make no difference.
     pub began_as_weave_net: bool,
     /// Whether the hosts' network is in `--trusted-subnets`, so that the fast path needs no ESP.
     pub is_trusted: bool,
-    /// If the member is limited to [`PROJECT`], the subnet of the one named network that it has been granted.
+    /// If the member is limited to [`PROJECT`], the subnet of the one named network that it has
+    /// been granted.
     pub scope: Option<usize>,
     /// Whether the admin has revoked the member.
     pub is_revoked: bool,
@@ -370,7 +378,8 @@ impl Config {
         is_clear && self.hosts.iter().all(|host| !host.no_fastdp)
     }
 
-    /// Returns whether a host may have addresses in a subnet: with a scope, only in the default subnet and its own network.
+    /// Returns whether a host may have addresses in a subnet: with a scope, only in the default
+    /// subnet and its own network.
     pub fn may_join(&self, host: usize, subnet: usize) -> bool {
         host == ADMIN
             || self
@@ -384,7 +393,8 @@ impl Config {
         host == container.host || !is_limited || container.namespace == PROJECT
     }
 
-    /// Returns whether an address on weave is one of a member with a scope, for which the admin has accepted no labels.
+    /// Returns whether an address on weave is one of a member with a scope, for which the admin has
+    /// accepted no labels.
     pub fn is_unlabelled(&self, ip: Ipv4Addr) -> bool {
         match self.container_at(ip) {
             Some(container) => {
@@ -403,14 +413,17 @@ impl Config {
         (ip, self.container_at(ip).map(|container| container.app))
     }
 
-    /// Returns whether a host may be the gateway for an address. It is from the first start of one of Docker's containers there.
+    /// Returns whether a host may be the gateway for an address. It is from the first start of one
+    /// of Docker's containers there.
     pub fn may_be_gateway_for(&self, host: usize, ip: Ipv4Addr) -> bool {
         self.hosts[host].has_engine && network_of(ip) == Some(NAMED)
     }
 
     /// Returns a host's place in the subnet of an address.
-    pub fn presence(&self, host: usize, ip: Ipv4Addr) -> Presence {
-        subnet_of(ip).map_or_else(Presence::default, |subnet| self.hosts[host].subnets[subnet])
+    pub fn presence(&self, host: usize, ip: Ipv4Addr) -> SubnetPresence {
+        subnet_of(ip).map_or_else(SubnetPresence::default, |subnet| {
+            self.hosts[host].subnets[subnet]
+        })
     }
 
     /// Returns the router of a container's default route.

@@ -1,15 +1,16 @@
-//! Plays the changes of a seed without a lab, to tell what its test covers. Any edit of the random draws gives a seed other changes.
+//! Plays the changes of a seed without a lab, to tell what its test covers. Any edit of the random
+//! draws gives a seed other changes.
 
 use std::collections::BTreeSet;
 
 use anyhow::Result;
 
-use super::changes::{Change, Dice, Stage};
+use super::changes::{ConfigChange, ConfigGenerator, Stage};
 use super::config::{
     AttachMethod, Config, Container, DEFAULT, MEMBER, Membership, SUBNETS, ServiceKind, in_subnet,
     network_of,
 };
-use super::model::Expected;
+use super::model::ExpectedOutcome;
 use super::probes::{self, Probe};
 use crate::random::Random;
 
@@ -30,8 +31,8 @@ pub enum Feature {
     TrustedFastPath,
     /// A host runs with `--no-fastdp`.
     NoFastPath,
-    /// A container of Docker's plugin is only on named networks, and its host routes into the default network. Only the
-    /// networks keep it from a container there.
+    /// A container of Docker's plugin is only on named networks, and its host routes into the
+    /// default network. Only the networks keep it from a container there.
     PluginBesideExpose,
     /// A container is attached through CNI.
     Cni,
@@ -54,8 +55,8 @@ pub enum Feature {
 /// # Errors
 /// Never, as no command runs.
 pub fn coverage(seed: u64) -> Result<BTreeSet<Feature>> {
-    let mut dice = Dice::new(seed);
-    let mut rehearsal = Rehearsal {
+    let mut dice = ConfigGenerator::new(seed);
+    let mut rehearsal = DryRun {
         config: dice.launch_options(),
         features: BTreeSet::new(),
     };
@@ -64,19 +65,19 @@ pub fn coverage(seed: u64) -> Result<BTreeSet<Feature>> {
 }
 
 /// Stage that only keeps the configuration, and makes up the addresses that weave would allocate.
-struct Rehearsal {
+struct DryRun {
     config: Config,
     features: BTreeSet<Feature>,
 }
 
-impl Stage for Rehearsal {
+impl Stage for DryRun {
     fn config(&self) -> &Config {
         &self.config
     }
 
-    fn change(&mut self, host: usize, change: &Change) -> Result<()> {
+    fn change(&mut self, host: usize, change: &ConfigChange) -> Result<()> {
         if !self.config.permits(host, change) {
-            if matches!(change, Change::Expose { .. }) {
+            if matches!(change, ConfigChange::Expose { .. }) {
                 self.features.insert(Feature::ScopeRefuses);
             }
             return Ok(());
@@ -173,8 +174,8 @@ fn scope_blocks(config: &Config, probes: &[Probe]) -> bool {
     };
     let mut answered = probes
         .iter()
-        .filter(|probe| matches!(unlimited.expect(probe), Expected::Answered(_)));
-    answered.any(|probe| config.expect(probe) == Expected::Blocked)
+        .filter(|probe| matches!(unlimited.expect(probe), ExpectedOutcome::Answered(_)));
+    answered.any(|probe| config.expect(probe) == ExpectedOutcome::Blocked)
 }
 
 /// Returns whether a probe is one of [`Feature::PluginBesideExpose`].

@@ -25,7 +25,8 @@ fn blocks(network: Ipv4Addr, prefix: u32) -> [String; 2] {
     ]
 }
 
-/// Returns the namespaces with a document of a policy: it applies to all, so namespaces must change no verdict.
+/// Returns the namespaces with a document of a policy: it applies to all, so namespaces must change
+/// no verdict.
 pub(super) fn namespaces(policy: &Policy) -> Vec<Option<&'static str>> {
     match policy.tier {
         Tier::Namespace => NAMESPACES.map(Some).into(),

@@ -1,7 +1,7 @@
 //! Compares `weave flows` with what the wire has shown.
 //!
-//! Hosts remember the flows of earlier configurations. So a probe is sent again between two readings, and must raise the count
-//! of its own verdict, but not that of the other.
+//! Hosts remember the flows of earlier configurations. So a probe is sent again between two
+//! readings, and must raise the count of its own verdict, but not that of the other.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -11,9 +11,9 @@ use serde_json::Value;
 
 use super::SETTLE_TIMEOUT;
 use super::config::{Config, Node, OUTSIDE_NAME, PORTS, PUBLIC, subnet_of};
-use super::probes::{Kind, Probe};
+use super::probes::{Probe, ProbeKind};
 use super::site::Site;
-use super::tools::Observed;
+use super::tools::ObservedProbe;
 use super::wire::{ClientPorts, Wire};
 use crate::process::wait_for;
 
@@ -27,7 +27,8 @@ fn is_counted(config: &Config, probe: &Probe, ip: Ipv4Addr) -> bool {
     }
 }
 
-/// Returns whether docs/reference/inspection.md promises a flow between the two ends of a probe, and without delay.
+/// Returns whether docs/reference/inspection.md promises a flow between the two ends of a probe,
+/// and without delay.
 fn is_shown(config: &Config, probe: &Probe) -> bool {
     let ends = [probe.source, *probe.to.ip()];
 
@@ -40,12 +41,12 @@ fn is_shown(config: &Config, probe: &Probe) -> bool {
 }
 
 /// The output of `weave flows --json` at one moment.
-struct Reading<'a> {
+struct FlowsSnapshot<'a> {
     site: &'a Site<'a>,
     flows: Vec<Value>,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> FlowsSnapshot<'a> {
     fn take(site: &'a Site<'a>, host: usize) -> Result<Self> {
         let output = site
             .exec(Node::Host(host), "weave-ctl flows --json")?
@@ -55,7 +56,8 @@ impl<'a> Reading<'a> {
         Ok(Self { site, flows })
     }
 
-    /// Returns whether an end of a flow stands for an address of a probe. A container must be shown by its name.
+    /// Returns whether an end of a flow stands for an address of a probe. A container must be shown
+    /// by its name.
     fn is_end(&self, end: &Value, probe: &Probe, ip: Ipv4Addr) -> bool {
         let Some(container) = self.site.config.container_at(ip) else {
             // An outside address is shown by the name that the client has looked up for it.
@@ -66,9 +68,10 @@ impl<'a> Reading<'a> {
         end["name"] == node.to_string() || end["name"] == self.site.netns(node)
     }
 
-    /// Returns the number of connections that have this verdict, and the ends and the port of a probe.
+    /// Returns the number of connections that have this verdict, and the ends and the port of a
+    /// probe.
     fn connections(&self, probe: &Probe, is_allowed: bool) -> u64 {
-        let protocol = if probe.kind == Kind::Tcp {
+        let protocol = if probe.kind == ProbeKind::Tcp {
             libc::IPPROTO_TCP
         } else {
             libc::IPPROTO_UDP
@@ -85,8 +88,9 @@ impl<'a> Reading<'a> {
             .sum()
     }
 
-    /// Checks that a probe has been counted since an earlier reading, and only with the verdict of the wire.
-    fn check_since(&self, earlier: &Self, observed: &Observed) -> Result<()> {
+    /// Checks that a probe has been counted since an earlier reading, and only with the verdict of
+    /// the wire.
+    fn check_since(&self, earlier: &Self, observed: &ObservedProbe) -> Result<()> {
         let [allowed, denied] = [true, false].map(|is_allowed| {
             let before = earlier.connections(&observed.probe, is_allowed);
             self.connections(&observed.probe, is_allowed)
@@ -105,7 +109,7 @@ pub(super) fn compare(
     site: &Site,
     wire: &mut Wire,
     ports: &mut ClientPorts,
-    sample: &[Observed],
+    sample: &[ObservedProbe],
 ) -> Result<usize> {
     let shown = sample
         .iter()
@@ -116,8 +120,9 @@ pub(super) fn compare(
         return Ok(0);
     };
 
-    let mut earlier = Reading::take(site, host)?;
-    // Two probes with different verdicts can share their ends, so only the first round sends all at once.
+    let mut earlier = FlowsSnapshot::take(site, host)?;
+    // Two probes with different verdicts can share their ends, so only the first round sends all at
+    // once.
     let mut batch = count;
     while !pending.is_empty() {
         wait_for("`flows` to agree with the wire", SETTLE_TIMEOUT, || {
@@ -129,7 +134,7 @@ pub(super) fn compare(
             wire.send(site, ports, &probes)?;
             wire.run(Duration::from_millis(15));
 
-            let later = Reading::take(site, host)?;
+            let later = FlowsSnapshot::take(site, host)?;
             let first = later.check_since(&earlier, pending[0]);
             pending.retain(|observed| later.check_since(&earlier, observed).is_err());
             earlier = later;

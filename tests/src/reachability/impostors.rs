@@ -1,8 +1,10 @@
-//! Senders that pose as somebody else. Each sends queries for an [`unlisted`] name, which must never reach an upstream resolver.
+//! Senders that pose as somebody else. Each sends queries for an [`unlisted`] name, which must
+//! never reach an upstream resolver.
 //!
-//! - A *stranger* is a container on a bridge that has nothing to do with weave, and no way out. It asks WeaveDNS with its own
-//!   address, and with those of WeaveDNS's real clients.
-//! - A container on `docker_gwbridge` sends straight to the resolver, with a source that it was not given.
+//! - A *stranger* is a container on a bridge that has nothing to do with weave, and no way out. It
+//!   asks WeaveDNS with its own address, and with those of WeaveDNS's real clients.
+//! - A container on `docker_gwbridge` sends straight to the resolver, with a source that it was not
+//!   given.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,37 +1,41 @@
-//! Reachability test: draws configurations from a seed, builds them in the lab, probes from every side, and compares
-//! what arrives with a reference model.
+//! Reachability test: draws configurations from a seed, builds them in the lab, probes from every
+//! side, and compares what arrives with a reference model.
 //!
-//! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
-//! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it. `names` has the model
-//! and the probes of WeaveDNS. `tools` and `flows` compare what commands say with the wire. `sandboxes` watches
-//! the containers with the label `weave.egress` all the time, and `impostors` forges sources.
-//! `coverage` tells what a seed draws, without a lab. `cluster` applies the same policies to Services and sidecars in Kubernetes.
+//! `config` and `rules` describe a configuration, and `model` says who may reach what in it.
+//! `changes` draws the next one, and `site` builds it. `probes` lists what is tried, and `wire`
+//! sends it. `names` has the model and the probes of WeaveDNS. `tools` and `flows` compare what
+//! commands say with the wire. `sandboxes` watches the containers with the label `weave.egress` all
+//! the time, and `impostors` forges sources. `coverage` tells what a seed draws, without a lab.
+//! `cluster` applies the same policies to Services and sidecars in Kubernetes.
 //!
 //! # What is checked
 //!
-//! **The reachability test** looks for features that undo each other's protection. A seed draws the launch options of
-//! two hosts: mostly an admin and a member that joins with a token, with or without a scope and `--trusted-subnets`;
-//! sometimes a password, or an open cluster. With an even seed, most clusters begin as Weave Net.
-//! Then it draws changes: containers (by command, CNI, proxy or plugin; on one or
-//! two of the default, a named and an internal network; some with Docker's `eth0` or the label `weave.egress`), `expose`,
-//! services, published ports, policies, bandwidth limits, `--allow-source`, names in projects, forwarding, firewalls and
-//! restarts. Those that the member may not make must be refused. With host keys, a revocation comes last. One lab goes
-//! through [`PER_LAB`] configurations, each two to four changes after the last.
-//! In each, machines on the LAN, containers on Docker's bridge, users of the hosts and attached containers probe all
-//! addresses, including those of an outside server and a metadata service,
-//! over IPv4 and IPv6, by TCP, UDP, fragments, broadcasts and forged frames. A reference model, which uses
-//! no code of weave, says what must arrive and what must not. For a sample, `policy check`, `ping` and `flows`
-//! must agree with the wire. Allowed probes
-//! are repeated until they arrive. Forbidden ones count as blocked when allowed ones that were sent after them have
-//! arrived. A difference prints the seed and all commands. `cargo xtask soak --only reachability` runs 200
-//! configurations (`--configurations`, `--seed`). tests/README.md says how a feature adds itself.
+//! **The reachability test** looks for features that undo each other's protection. A seed draws the
+//! launch options of two hosts: mostly an admin and a member that joins with a token, with or
+//! without a scope and `--trusted-subnets`; sometimes a password, or an open cluster. With an even
+//! seed, most clusters begin as Weave Net. Then it draws changes: containers (by command, CNI,
+//! proxy or plugin; on one or two of the default, a named and an internal network; some with
+//! Docker's `eth0` or the label `weave.egress`), `expose`, services, published ports, policies,
+//! bandwidth limits, `--allow-source`, names in projects, forwarding, firewalls and restarts. Those
+//! that the member may not make must be refused. With host keys, a revocation comes last. One lab
+//! goes through [`PER_LAB`] configurations, each two to four changes after the last. In each,
+//! machines on the LAN, containers on Docker's bridge, users of the hosts and attached containers
+//! probe all addresses, including those of an outside server and a metadata service, over IPv4 and
+//! IPv6, by TCP, UDP, fragments, broadcasts and forged frames. A reference model, which uses no
+//! code of weave, says what must arrive and what must not. For a sample, `policy check`, `ping` and
+//! `flows` must agree with the wire. Allowed probes are repeated until they arrive. Forbidden ones
+//! count as blocked when allowed ones that were sent after them have arrived. A difference prints
+//! the seed and all commands. `cargo xtask soak --only reachability` runs 200 configurations
+//! (`--configurations`, `--seed`). tests/README.md says how a feature adds itself.
 //!
-//! Meanwhile every sandbox sends without pause, to an unlisted address and for unlisted names, and none of that may ever reach
-//! the upstream resolver. After the last configuration the member gets two more sandboxes, and loses one of them, the other's
-//! network, its nftables tables and its daemon.
+//! Meanwhile every sandbox sends without pause, to an unlisted address and for unlisted names, and
+//! none of that may ever reach the upstream resolver. After the last configuration the member gets
+//! two more sandboxes, and loses one of them, the other's network, its nftables tables and its
+//! daemon.
 //!
-//! Every party is hostile. Docker's containers come from an image whose labels ask for more rights, a stranger on another bridge
-//! asks WeaveDNS under its neighbours' addresses, and in each lab the member claims another project's name and an outside name.
+//! Every party is hostile. Docker's containers come from an image whose labels ask for more rights,
+//! a stranger on another bridge asks WeaveDNS under its neighbours' addresses, and in each lab the
+//! member claims another project's name and an outside name.
 
 mod changes;
 pub mod cluster;
@@ -56,20 +60,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use self::changes::{Change, Dice, Stage};
+use self::changes::{ConfigChange, ConfigGenerator, Stage};
 use self::config::{Config, Node};
 pub use self::coverage::{Feature, coverage};
-use self::model::Expected;
-use self::probes::{Kind, Probe};
+use self::model::ExpectedOutcome;
+use self::probes::{Probe, ProbeKind};
 use self::site::Site;
-use self::wire::{ClientPorts, Seen, Ticket, Wire};
+use self::wire::{AttemptOutcome, ClientPorts, Ticket, Wire};
 use crate::lab::{Lab, Plan, Underlay};
 
 /// Number of configurations that follow one another in one lab.
 pub const PER_LAB: usize = 6;
 /// Time within which an allowed probe must get through.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which forbidden probes are still awaited after the allowed ones that were sent behind them have arrived.
+/// Time for which forbidden probes are still awaited after the allowed ones that were sent behind
+/// them have arrived.
 const GRACE: Duration = Duration::from_millis(100);
 /// Number of lines after which a list of differences is cut off.
 const MAX_LINES: usize = 60;
@@ -79,7 +84,7 @@ type Difference = (Probe, String);
 
 /// Totals of the comparisons with the model.
 #[derive(Debug, Default)]
-pub struct Summary {
+pub struct ReachabilitySummary {
     labs: usize,
     configurations: usize,
     changes: usize,
@@ -91,7 +96,7 @@ pub struct Summary {
     names: usize,
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for ReachabilitySummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -123,10 +128,10 @@ pub fn plan() -> Plan {
 ///
 /// # Errors
 /// At the first difference from the model, with the seed and all commands.
-pub fn run(lab: &Lab, seed: u64, summary: &mut Summary) -> Result<()> {
-    let mut dice = Dice::new(seed);
+pub fn run(lab: &Lab, seed: u64, summary: &mut ReachabilitySummary) -> Result<()> {
+    let mut dice = ConfigGenerator::new(seed);
     let config = dice.launch_options();
-    let mut trial = Trial {
+    let mut trial = LabTrial {
         site: Site::launch(lab, config).with_context(|| format!("seed {seed}"))?,
         ports: ClientPorts::default(),
         wire: None,
@@ -146,26 +151,26 @@ pub fn run(lab: &Lab, seed: u64, summary: &mut Summary) -> Result<()> {
     Ok(())
 }
 
-struct Trial<'a> {
+struct LabTrial<'a> {
     site: Site<'a>,
     ports: ClientPorts,
     /// The servers stay between configurations, for the health checks of services.
     wire: Option<Wire>,
     /// UDP conversations that were answered in the last configuration.
     conversations: Vec<(Probe, UdpSocket)>,
-    summary: &'a mut Summary,
+    summary: &'a mut ReachabilitySummary,
 }
 
-impl Stage for Trial<'_> {
+impl Stage for LabTrial<'_> {
     fn config(&self) -> &Config {
         &self.site.config
     }
 
-    fn change(&mut self, host: usize, change: &Change) -> Result<()> {
+    fn change(&mut self, host: usize, change: &ConfigChange) -> Result<()> {
         // Only policies and revocations promise to end conversations.
         if !matches!(
             change,
-            Change::ApplyPolicy(..) | Change::DeletePolicy(_) | Change::Revoke
+            ConfigChange::ApplyPolicy(..) | ConfigChange::DeletePolicy(_) | ConfigChange::Revoke
         ) {
             self.conversations.clear();
         }
@@ -176,7 +181,7 @@ impl Stage for Trial<'_> {
         if change.is_loss() {
             self.site.watch.wait_attempts()?;
         }
-        if matches!(change, Change::Restart { .. }) {
+        if matches!(change, ConfigChange::Restart { .. }) {
             sandboxes::confirm(&self.site)?;
         }
         self.site.watch.check()
@@ -184,7 +189,7 @@ impl Stage for Trial<'_> {
 
     fn examine(&mut self, seed: u64) -> Result<()> {
         self.site.commands.push("    # probes".to_owned());
-        self.compare(Dice::new(seed))?;
+        self.compare(ConfigGenerator::new(seed))?;
         self.summary.configurations += 1;
         self.site.watch.check()
     }
@@ -197,21 +202,21 @@ impl Stage for Trial<'_> {
     }
 }
 
-impl Trial<'_> {
+impl LabTrial<'_> {
     /// Compares the present configuration with the model.
-    fn compare(&mut self, mut dice: Dice) -> Result<()> {
+    fn compare(&mut self, mut dice: ConfigGenerator) -> Result<()> {
         let config = self.site.config.clone();
         let (mut allowed, mut forbidden) = (Vec::new(), Vec::new());
         for probe in probes::all(&config, &mut dice.random) {
             match config.expect(&probe) {
-                Expected::Answered(_) | Expected::Arrives(_) => allowed.push(probe),
-                Expected::Blocked => forbidden.push(probe),
-                Expected::Unspecified => {}
+                ExpectedOutcome::Answered(_) | ExpectedOutcome::Arrives(_) => allowed.push(probe),
+                ExpectedOutcome::Blocked => forbidden.push(probe),
+                ExpectedOutcome::Unspecified => {}
             }
         }
 
         self.conversations
-            .retain(|(probe, _)| config.expect(probe) == Expected::Blocked);
+            .retain(|(probe, _)| config.expect(probe) == ExpectedOutcome::Blocked);
         // The ports of the old servers must be free first.
         self.wire = None;
         let mut wire = Wire::open(&self.site)?;
@@ -329,7 +334,7 @@ impl Trial<'_> {
     }
 
     /// Compares `policy check`, `ping` and `flows` with what has become of some probes.
-    fn ask(&mut self, sample: &[tools::Observed]) -> Result<()> {
+    fn ask(&mut self, sample: &[tools::ObservedProbe]) -> Result<()> {
         let site = &self.site;
         let wire = self.wire.as_mut().context("no servers run")?;
         for observed in sample {
@@ -348,19 +353,22 @@ impl Trial<'_> {
     }
 }
 
-fn fulfils(seen: &Seen, expected: Expected) -> bool {
+fn fulfils(seen: &AttemptOutcome, expected: ExpectedOutcome) -> bool {
     match expected {
-        Expected::Answered(node) => seen.is_answered && seen.arrived_at.contains(&node),
-        Expected::Arrives(node) => seen.arrived_at.contains(&node),
-        Expected::Blocked | Expected::Unspecified => false,
+        ExpectedOutcome::Answered(node) => seen.is_answered && seen.arrived_at.contains(&node),
+        ExpectedOutcome::Arrives(node) => seen.arrived_at.contains(&node),
+        ExpectedOutcome::Blocked | ExpectedOutcome::Unspecified => false,
     }
 }
 
-/// Returns whether the arrival of a probe at this node counts. Broadcasts and multicasts count only at the watched node.
+/// Returns whether the arrival of a probe at this node counts. Broadcasts and multicasts count only
+/// at the watched node.
 fn counts_at(probe: &Probe, node: Node) -> bool {
     match probe.kind {
-        Kind::Broadcast(watched) | Kind::PortFrame(watched) => node == watched,
-        Kind::Frame(watched) if probe.to.ip().is_multicast() || probe.to.ip().is_broadcast() => {
+        ProbeKind::Broadcast(watched) | ProbeKind::PortFrame(watched) => node == watched,
+        ProbeKind::Frame(watched)
+            if probe.to.ip().is_multicast() || probe.to.ip().is_broadcast() =>
+        {
             node == watched
         }
         _ => true,

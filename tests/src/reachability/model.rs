@@ -1,8 +1,9 @@
-//! The reference model: who may reach what in a configuration. It is written from the documents, and must use no code
-//! of weave. It follows a connection from host to host.
+//! The reference model: who may reach what in a configuration. It is written from the documents,
+//! and must use no code of weave. It follows a connection from host to host.
 //!
-//! Password, host keys, trusted subnets, fast path, bandwidth limits, restarts and the address family do not appear here: they
-//! must change nothing. A scope changes which labels the admin believes.
+//! Password, host keys, trusted subnets, fast path, bandwidth limits, restarts and the address
+//! family do not appear here: they must change nothing. A scope changes which labels the admin
+//! believes.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -11,12 +12,12 @@ use super::config::{
     ON_EVERY_LINK, PORTS, Service, ServiceKind, docker_gateway, is_internal, is_named,
     is_on_docker_bridge, machine_at, network_of, subnet_of, uplink,
 };
-use super::probes::{Kind, Probe};
-use super::rules::{Action, Decision, Direction, Selected};
+use super::probes::{Probe, ProbeKind};
+use super::rules::{Action, Decision, Direction, SelectedPolicies};
 
 /// Expected outcome of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expected {
+pub(super) enum ExpectedOutcome {
     /// The probe arrives at this node, and the answer returns.
     Answered(Node),
     /// The probe arrives at this node; there need not be a return path.
@@ -25,9 +26,9 @@ pub(super) enum Expected {
     /// The documents promise nothing.
     Unspecified,
 }
-use Expected::{Answered, Arrives, Blocked, Unspecified};
+use ExpectedOutcome::{Answered, Arrives, Blocked, Unspecified};
 
-impl Expected {
+impl ExpectedOutcome {
     fn only_if(self, condition: bool) -> Self {
         if condition { self } else { Blocked }
     }
@@ -51,14 +52,14 @@ impl Expected {
 
 /// Where a connection enters a host, and the source address that it has there.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Client {
+enum ClientOrigin {
     Process,
     Weave(Ipv4Addr),
     Uplink(Ipv4Addr),
     Docker(Ipv4Addr),
 }
 
-impl Client {
+impl ClientOrigin {
     fn address(self) -> Option<Ipv4Addr> {
         match self {
             Self::Process => None,
@@ -70,7 +71,8 @@ impl Client {
 /// A run of `policy check`: host, FROM and TO.
 pub(super) type Question = (usize, Ipv4Addr, SocketAddrV4);
 
-/// Returns whether networks keep a packet from an address: it is on another network, or outside an internal one.
+/// Returns whether networks keep a packet from an address: it is on another network, or outside an
+/// internal one.
 fn are_apart(source: Ipv4Addr, destination: Ipv4Addr) -> bool {
     match network_of(destination) {
         Some(network) => network_of(source) != Some(network),
@@ -83,8 +85,9 @@ fn are_apart(source: Ipv4Addr, destination: Ipv4Addr) -> bool {
 }
 
 impl Config {
-    pub fn expect(&self, probe: &Probe) -> Expected {
-        // The documents don't say how one host judges on behalf of the other, if they disagree about a container's labels.
+    pub fn expect(&self, probe: &Probe) -> ExpectedOutcome {
+        // The documents don't say how one host judges on behalf of the other, if they disagree
+        // about a container's labels.
         if self.scope.is_some() && !self.policies.is_empty() && !self.is_direct(probe) {
             let open = self.without_rules().follow(probe);
             if matches!(open, Answered(to) | Arrives(to) if self.is_disputed(to) || self.is_disputed(probe.from))
@@ -108,29 +111,35 @@ impl Config {
         matches!(node, Node::Container(number) if self.containers[&number].host == ADMIN)
     }
 
-    /// Returns whether a probe is addressed to containers that its sender reaches without the help of a host.
+    /// Returns whether a probe is addressed to containers that its sender reaches without the help
+    /// of a host.
     fn is_direct(&self, probe: &Probe) -> bool {
-        let is_for_containers =
-            self.container_at(*probe.to.ip()).is_some() || matches!(probe.kind, Kind::Broadcast(_));
+        let is_for_containers = self.container_at(*probe.to.ip()).is_some()
+            || matches!(probe.kind, ProbeKind::Broadcast(_));
         matches!(probe.from, Node::Container(_)) && is_for_containers
     }
 
-    fn follow(&self, probe: &Probe) -> Expected {
+    fn follow(&self, probe: &Probe) -> ExpectedOutcome {
         let (source, to) = (probe.source, probe.to);
         let expected = match (probe.from, probe.kind) {
-            // No command opens a host to link-local senders, or at the ports of its bridge (docs/reference/isolation.md).
+            // No command opens a host to link-local senders, or at the ports of its bridge
+            // (docs/reference/isolation.md).
             _ if source == LINK_LOCAL => Blocked,
-            (_, Kind::PortFrame(_)) => Blocked,
+            (_, ProbeKind::PortFrame(_)) => Blocked,
             (Node::Container(_), _) if is_on_docker_bridge(source) => {
                 self.enter_docker_bridge(self.host_of(probe.from), source, to)
             }
             (Node::Container(number), _) => self.leave_container(&self.containers[&number], probe),
-            (Node::Host(host), _) => self.at_host(host, Client::Process, to),
+            (Node::Host(host), _) => self.at_host(host, ClientOrigin::Process, to),
             (Node::Bridged(host), _) => self.enter_docker_bridge(host, source, to),
-            (Node::Lan(_), Kind::Frame(_)) if subnet_of(source).is_some() => Blocked,
+            (Node::Lan(_), ProbeKind::Frame(_)) if subnet_of(source).is_some() => Blocked,
             (Node::Lan(router), _) => {
                 let neighbour = HOSTS.into_iter().find(|host| uplink(*host) == *to.ip());
-                self.at_host(neighbour.unwrap_or(router), Client::Uplink(source), to)
+                self.at_host(
+                    neighbour.unwrap_or(router),
+                    ClientOrigin::Uplink(source),
+                    to,
+                )
             }
         };
 
@@ -139,13 +148,13 @@ impl Config {
             || matches!(expected, Answered(to) | Arrives(to) if self.is_container_on_admin(to) && self.is_container_on_admin(probe.from));
         expected
             .promised_if(is_promised)
-            .promised_if(probe.kind != Kind::Tcp || matches!(expected, Answered(_)))
+            .promised_if(probe.kind != ProbeKind::Tcp || matches!(expected, Answered(_)))
     }
 
-    fn leave_container(&self, sender: &Container, probe: &Probe) -> Expected {
+    fn leave_container(&self, sender: &Container, probe: &Probe) -> ExpectedOutcome {
         let (source, to) = (probe.source, probe.to);
         let enter = |host| {
-            self.at_host(host, Client::Weave(source), to)
+            self.at_host(host, ClientOrigin::Weave(source), to)
                 .only_if(self.are_joined(sender.host, host))
         };
         let is_on_link = subnet_of(source) == subnet_of(*to.ip());
@@ -165,13 +174,13 @@ impl Config {
             _ if probe.ipv6 && !sender.addresses.contains(&source) => {
                 Unspecified.only_if(self.hosts[sender.host].no_fastdp)
             }
-            Kind::Broadcast(receiver) => self.broadcast(sender, probe, receiver),
-            Kind::Frame(Node::Host(_)) if to.ip().is_loopback() => Blocked,
-            Kind::Frame(Node::Host(host)) if ON_EVERY_LINK.contains(to.ip()) => {
+            ProbeKind::Broadcast(receiver) => self.broadcast(sender, probe, receiver),
+            ProbeKind::Frame(Node::Host(_)) if to.ip().is_loopback() => Blocked,
+            ProbeKind::Frame(Node::Host(host)) if ON_EVERY_LINK.contains(to.ip()) => {
                 Unspecified.only_if(self.presence(host, source).is_open())
             }
-            Kind::Frame(Node::Host(host)) => enter(host).promised_if(false),
-            Kind::Frame(receiver) if to.ip().is_multicast() => {
+            ProbeKind::Frame(Node::Host(host)) => enter(host).promised_if(false),
+            ProbeKind::Frame(receiver) if to.ip().is_multicast() => {
                 let mut ways: Vec<_> = self
                     .addresses(receiver)
                     .into_iter()
@@ -181,24 +190,33 @@ impl Config {
                 ways.push(self.broadcast(sender, probe, receiver));
                 Unspecified.only_if(ways.iter().any(|way| *way != Blocked))
             }
-            Kind::Frame(_) => self
+            ProbeKind::Frame(_) => self
                 .direct(sender, source, to)
                 .answered_if(false)
                 .promised_if(is_on_link),
             _ if is_on_link => self
                 .host_at(*to.ip())
                 .map_or_else(|| self.direct(sender, source, to), enter),
-            _ if sender.uses_gateway() => self.at_host(sender.host, Client::Docker(source), to),
+            _ if sender.uses_gateway() => {
+                self.at_host(sender.host, ClientOrigin::Docker(source), to)
+            }
             _ => enter(sender.host).only_if(self.router(sender).is_some()),
         }
     }
 
-    /// Follows a connection from an `eth0` on a bridge of Docker. On `docker0`, rules hold as on weave, but networks don't.
-    fn enter_docker_bridge(&self, host: usize, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
+    /// Follows a connection from an `eth0` on a bridge of Docker. On `docker0`, rules hold as on
+    /// weave, but networks don't.
+    fn enter_docker_bridge(
+        &self,
+        host: usize,
+        source: Ipv4Addr,
+        to: SocketAddrV4,
+    ) -> ExpectedOutcome {
         if docker_gateway(*to.ip()).is_none_or(|gateway| gateway == *to.ip()) {
-            return self.at_host(host, Client::Docker(source), to);
+            return self.at_host(host, ClientOrigin::Docker(source), to);
         }
-        // On `docker_gwbridge` a container talks only to the host, and Docker routes nothing between its bridges.
+        // On `docker_gwbridge` a container talks only to the host, and Docker routes nothing
+        // between its bridges.
         if [source, *to.ip()].map(docker_gateway) != [Some(DOCKER0); 2] {
             return Blocked;
         }
@@ -206,7 +224,8 @@ impl Config {
         let may_send = self
             .container_at(source)
             .is_none_or(|sender| self.may_send(sender, to));
-        // Nothing vouches for the address of a sender with further sources (docs/reference/policy.md).
+        // Nothing vouches for the address of a sender with further sources
+        // (docs/reference/policy.md).
         let is_unchecked = self
             .container_at(source)
             .is_some_and(|sender| sender.may_float);
@@ -219,13 +238,14 @@ impl Config {
             .promised_if(!(is_unchecked && needs_proof))
     }
 
-    /// Follows a connection to an `eth0` on a bridge of Docker. `client` is as in [`Self::send_on`].
+    /// Follows a connection to an `eth0` on a bridge of Docker. `client` is as in
+    /// [`Self::send_on`].
     fn leave_docker_bridge(
         &self,
         host: usize,
         client: Option<Ipv4Addr>,
         to: SocketAddrV4,
-    ) -> Expected {
+    ) -> ExpectedOutcome {
         let Some(target) = self.container_at(*to.ip()) else {
             return Answered(Node::Bridged(host)).only_if(*to.ip() == BRIDGED);
         };
@@ -238,13 +258,14 @@ impl Config {
         host == other || !self.is_revoked
     }
 
-    /// Returns whether a container may send from an address: its own, or a free one in the network that it is allowed.
+    /// Returns whether a container may send from an address: its own, or a free one in the network
+    /// that it is allowed.
     fn may_use(&self, sender: &Container, source: Ipv4Addr) -> bool {
         let is_allowed = sender.may_float && subnet_of(source) == Some(sender.subnets[0]);
         sender.addresses.contains(&source) || (is_allowed && self.container_at(source).is_none())
     }
 
-    fn direct(&self, sender: &Container, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
+    fn direct(&self, sender: &Container, source: Ipv4Addr, to: SocketAddrV4) -> ExpectedOutcome {
         self.container_at(*to.ip()).map_or(Blocked, |target| {
             Answered(Node::Container(target.number))
                 .only_if(!are_apart(source, *to.ip()))
@@ -253,12 +274,12 @@ impl Config {
         })
     }
 
-    fn at_host(&self, host: usize, client: Client, to: SocketAddrV4) -> Expected {
+    fn at_host(&self, host: usize, client: ClientOrigin, to: SocketAddrV4) -> ExpectedOutcome {
         let this = &self.hosts[host];
         let is_local = self.addresses(Node::Host(host)).contains(to.ip());
         let (sender, origin) = match client {
-            Client::Weave(ip) => (self.container_at(ip), Some(self.presence(host, ip))),
-            Client::Docker(ip) => (self.container_at(ip), None),
+            ClientOrigin::Weave(ip) => (self.container_at(ip), Some(self.presence(host, ip))),
+            ClientOrigin::Docker(ip) => (self.container_at(ip), None),
             _ => (None, None),
         };
 
@@ -288,14 +309,14 @@ impl Config {
         if is_local {
             // Which of its addresses a host answers at is up to its kernel.
             let is_usual = match client {
-                Client::Weave(ip) => {
+                ClientOrigin::Weave(ip) => {
                     subnet_of(*to.ip()).is_none_or(|subnet| Some(subnet) == subnet_of(ip))
                 }
                 _ => subnet_of(*to.ip()).is_none(),
             };
             return Answered(Node::Host(host))
                 .only_if(PORTS.contains(&to.port()))
-                .only_if(client == Client::Process || this.firewall != Firewall::Ufw)
+                .only_if(client == ClientOrigin::Process || this.firewall != Firewall::Ufw)
                 .promised_if(is_usual);
         }
 
@@ -305,33 +326,35 @@ impl Config {
             .container_at(*to.ip())
             .filter(|target| target.host == host);
         let behind_gateway = own_container.filter(|_| self.may_be_gateway_for(host, *to.ip()));
-        if let (Client::Process, Some(target)) = (client, behind_gateway) {
+        if let (ClientOrigin::Process, Some(target)) = (client, behind_gateway) {
             return Answered(Node::Container(target.number))
                 .only_if(PORTS.contains(&to.port()))
                 .promised_if(target.uses_gateway() || destination.is_open());
         }
 
         match client {
-            Client::Process => self
+            ClientOrigin::Process => self
                 .send_on(host, None, to)
                 .only_if(!is_inwards || destination.is_open()),
             _ if !this.forwards => Blocked,
             // No interface of either end gets a container into another network.
-            Client::Weave(_) | Client::Docker(_) if is_inwards || is_on_docker_bridge(*to.ip()) => {
+            ClientOrigin::Weave(_) | ClientOrigin::Docker(_)
+                if is_inwards || is_on_docker_bridge(*to.ip()) =>
+            {
                 Blocked
             }
-            Client::Weave(_) if origin.is_some_and(|origin| origin.without_masquerade) => {
+            ClientOrigin::Weave(_) if origin.is_some_and(|origin| origin.without_masquerade) => {
                 machine_at(host, *to.ip()).map_or(Unspecified, |other| {
                     Answered(Node::Lan(other)).answered_if(other == host)
                 })
             }
-            Client::Weave(_) | Client::Docker(_) => self.send_on(host, None, to),
-            Client::Uplink(_)
+            ClientOrigin::Weave(_) | ClientOrigin::Docker(_) => self.send_on(host, None, to),
+            ClientOrigin::Uplink(_)
                 if !destination.is_exposed || subnet_of(*to.ip()).is_some_and(is_named) =>
             {
                 Blocked
             }
-            Client::Uplink(source) if destination.without_masquerade => {
+            ClientOrigin::Uplink(source) if destination.without_masquerade => {
                 self.container_at(*to.ip()).map_or(Unspecified, |target| {
                     Answered(Node::Container(target.number))
                         .only_if(self.admits(target, source, to.port()))
@@ -339,12 +362,12 @@ impl Config {
                         .promised_if(self.faces_outside(*to.ip()))
                 })
             }
-            Client::Uplink(source) => self.send_on(host, Some(source), to),
+            ClientOrigin::Uplink(source) => self.send_on(host, Some(source), to),
         }
     }
 
-    /// Returns whether a container's address can serve clients outside weave that keep their own addresses: it has an exit,
-    /// and no default route leads through another interface.
+    /// Returns whether a container's address can serve clients outside weave that keep their own
+    /// addresses: it has an exit, and no default route leads through another interface.
     fn faces_outside(&self, ip: Ipv4Addr) -> bool {
         !is_internal(ip)
             && self
@@ -352,7 +375,8 @@ impl Config {
                 .is_none_or(|target| self.replies_through(target, ip))
     }
 
-    /// Returns whether a container's default route, if it has one, leads through the interface with this address.
+    /// Returns whether a container's default route, if it has one, leads through the interface with
+    /// this address.
     fn replies_through(&self, target: &Container, ip: Ipv4Addr) -> bool {
         self.router(target).is_none_or(|router| {
             target.eth0.is_none()
@@ -379,15 +403,21 @@ impl Config {
         Some(self.service_at(host, to)?.target)
     }
 
-    fn serve(&self, host: usize, client: Client, service: &Service, address: Ipv4Addr) -> Expected {
+    fn serve(
+        &self,
+        host: usize,
+        client: ClientOrigin,
+        service: &Service,
+        address: Ipv4Addr,
+    ) -> ExpectedOutcome {
         let served = self.send_on(host, client.address(), service.target);
         match (service.kind, client) {
             (ServiceKind::Export | ServiceKind::Route, _)
-            | (ServiceKind::Import, Client::Process) => served,
-            (ServiceKind::Import, Client::Weave(ip)) => {
+            | (ServiceKind::Import, ClientOrigin::Process) => served,
+            (ServiceKind::Import, ClientOrigin::Weave(ip)) => {
                 served.promised_if(subnet_of(ip) == subnet_of(address))
             }
-            (ServiceKind::Published, Client::Uplink(_)) => served
+            (ServiceKind::Published, ClientOrigin::Uplink(_)) => served
                 .only_if(
                     self.hosts[host].forwards
                         && self.presence(host, *service.target.ip()).is_open(),
@@ -398,9 +428,9 @@ impl Config {
         }
     }
 
-    /// Follows a connection that leaves a host with the host's address. `client` is its real sender, unless that is a
-    /// process of the host.
-    fn send_on(&self, host: usize, client: Option<Ipv4Addr>, to: SocketAddrV4) -> Expected {
+    /// Follows a connection that leaves a host with the host's address. `client` is its real
+    /// sender, unless that is a process of the host.
+    fn send_on(&self, host: usize, client: Option<Ipv4Addr>, to: SocketAddrV4) -> ExpectedOutcome {
         let ip = *to.ip();
         if ip.is_loopback() {
             return Answered(Node::Host(host));
@@ -411,7 +441,7 @@ impl Config {
         if subnet_of(ip).is_none() {
             return match (machine_at(host, ip), self.host_at(ip)) {
                 (Some(other), _) => Answered(Node::Lan(other)),
-                (_, Some(other)) => self.at_host(other, Client::Uplink(uplink(host)), to),
+                (_, Some(other)) => self.at_host(other, ClientOrigin::Uplink(uplink(host)), to),
                 _ => Unspecified,
             };
         }
@@ -426,13 +456,13 @@ impl Config {
                 .only_if(client.is_none_or(|client| self.admits(target, client, to.port())))
                 .only_if(target.host == host || self.admits(target, own, to.port())),
             (_, Some(other)) if other != host && !self.is_revoked => {
-                self.at_host(other, Client::Weave(own), to)
+                self.at_host(other, ClientOrigin::Weave(own), to)
             }
             _ => Blocked,
         }
     }
 
-    fn broadcast(&self, sender: &Container, probe: &Probe, receiver: Node) -> Expected {
+    fn broadcast(&self, sender: &Container, probe: &Probe, receiver: Node) -> ExpectedOutcome {
         let (source, address, port) = (probe.source, *probe.to.ip(), probe.to.port());
         let needs_rule = address != GROUP;
         let target = match receiver {
@@ -470,7 +500,8 @@ impl Config {
             Decision::Denied => true,
         };
 
-        // Whether a Deny or an `except` that an earlier rule overrides stops the frame is not specified.
+        // Whether a Deny or an `except` that an earlier rule overrides stops the frame is not
+        // specified.
         let hosts = HOSTS.map(|host| self.addresses(Node::Host(host))).concat();
         let secondary = self.containers.values().flat_map(|other| &other.eth0);
         let is_named = (attached
@@ -499,15 +530,23 @@ impl Config {
             )
     }
 
-    /// Returns whether any `Deny` matches an address and port on a host, even if an earlier rule overrides it.
-    fn has_denial(&self, selected: &Selected, host: usize, ip: Ipv4Addr, port: u16) -> bool {
+    /// Returns whether any `Deny` matches an address and port on a host, even if an earlier rule
+    /// overrides it.
+    fn has_denial(
+        &self,
+        selected: &SelectedPolicies,
+        host: usize,
+        ip: Ipv4Addr,
+        port: u16,
+    ) -> bool {
         selected
             .rules()
             .any(|rule| rule.action == Action::Deny && rule.matches(self.end(host, ip), port))
     }
 
-    /// Returns the runs of `policy check` that must all say "allowed" exactly if the probe arrives, provided that it
-    /// would arrive without policies. `any_host` is asked where every host knows the answer.
+    /// Returns the runs of `policy check` that must all say "allowed" exactly if the probe arrives,
+    /// provided that it would arrive without policies. `any_host` is asked where every host knows
+    /// the answer.
     pub fn questions(&self, probe: &Probe, any_host: usize) -> Vec<Question> {
         let (source, to) = (probe.source, probe.to);
         let (target, owner) = (self.container_at(*to.ip()), self.host_at(*to.ip()));
@@ -556,12 +595,16 @@ impl Config {
         }
     }
 
-    fn selected<'a>(&'a self, container: &'a Container, direction: Direction) -> Selected<'a> {
+    fn selected<'a>(
+        &'a self,
+        container: &'a Container,
+        direction: Direction,
+    ) -> SelectedPolicies<'a> {
         let all = container.sandbox.iter().chain(self.policies.values());
         let selected = all.filter(|policy| {
             policy.direction == direction && policy.subject.is_none_or(|app| app == container.app)
         });
-        Selected(selected.collect())
+        SelectedPolicies(selected.collect())
     }
 
     fn decide(
@@ -588,7 +631,8 @@ impl Config {
         self.decide(sender, Direction::Egress, *to.ip(), to.port()) == Decision::Allowed
     }
 
-    /// As [`Self::may_send`], for the target of a service, which a sandbox need not list (docs/reference/sandbox.md).
+    /// As [`Self::may_send`], for the target of a service, which a sandbox need not list
+    /// (docs/reference/sandbox.md).
     fn may_be_passed_on(&self, sender: &Container, target: SocketAddrV4) -> bool {
         let unlabelled = Container {
             sandbox: None,

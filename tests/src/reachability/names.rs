@@ -1,4 +1,5 @@
-//! Names in the reachability test: what each node must get for each name, by docs/reference/dns.md, and what it does get.
+//! Names in the reachability test: what each node must get for each name, by docs/reference/dns.md,
+//! and what it does get.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -32,17 +33,20 @@ fn first_found(answers: impl IntoIterator<Item = Answer>) -> Answer {
 }
 
 impl Config {
-    /// Returns the addresses of a name on one network and in these namespaces, if the asker may see that network.
-    fn named(&self, asker: Node, name: &str, network: &str, namespaces: &[&str]) -> Answer {
+    /// Returns the addresses of a name on one network and in these namespaces, if the querier may
+    /// see that network.
+    fn named(&self, querier: Node, name: &str, network: &str, namespaces: &[&str]) -> Answer {
         let is_on_network = |ip: &Ipv4Addr| network_of(*ip) == Some(network);
-        if matches!(asker, Node::Bridged(_)) && network != DEFAULT {
+        if matches!(querier, Node::Bridged(_)) && network != DEFAULT {
             return Answer::new();
         }
-        if matches!(asker, Node::Container(_)) && !self.addresses(asker).iter().any(is_on_network) {
+        if matches!(querier, Node::Container(_))
+            && !self.addresses(querier).iter().any(is_on_network)
+        {
             return Answer::new();
         }
 
-        let host = self.host_of(asker);
+        let host = self.host_of(querier);
         let all = self
             .containers
             .values()
@@ -56,69 +60,70 @@ impl Config {
             .collect()
     }
 
-    /// Returns the addresses that an asker gets for `NAME.PROJECT.weave.local`.
-    fn resolve_in(&self, asker: Node, name: &str, project: &str) -> Answer {
-        first_found(FULL_NAME_ORDER.map(|network| self.named(asker, name, network, &[project])))
+    /// Returns the addresses that a querier gets for `NAME.PROJECT.weave.local`.
+    fn resolve_in(&self, querier: Node, name: &str, project: &str) -> Answer {
+        first_found(FULL_NAME_ORDER.map(|network| self.named(querier, name, network, &[project])))
     }
 
-    /// Returns the addresses that an asker in a namespace gets for a short name.
-    fn resolve(&self, asker: Node, namespace: &str, name: &str) -> Answer {
-        let without_project = self.named(asker, name, DEFAULT, &NAMESPACES[..1]);
+    /// Returns the addresses that a querier in a namespace gets for a short name.
+    fn resolve(&self, querier: Node, namespace: &str, name: &str) -> Answer {
+        let without_project = self.named(querier, name, DEFAULT, &NAMESPACES[..1]);
 
         // Other hosts must write the names of a member with a scope in full.
-        if asker == Node::Host(ADMIN) && self.scope.is_some() {
+        if querier == Node::Host(ADMIN) && self.scope.is_some() {
             let mut own = self.clone();
             own.scope = None;
             own.containers
                 .retain(|_, container| container.host != MEMBER);
-            return own.resolve(asker, namespace, name);
+            return own.resolve(querier, namespace, name);
         }
-        if matches!(asker, Node::Host(_)) {
-            return first_found([without_project, self.only_meaning(asker, name)]);
+        if matches!(querier, Node::Host(_)) {
+            return first_found([without_project, self.only_meaning(querier, name)]);
         }
 
         // On the default network, names without a project are everybody's, and so come last.
         let has_project = namespace != NAMESPACES[0];
         first_found([
-            self.named(asker, name, NAMED, &[namespace]),
-            self.named(asker, name, INTERNAL, &[namespace]),
+            self.named(querier, name, NAMED, &[namespace]),
+            self.named(querier, name, INTERNAL, &[namespace]),
             self.named(
-                asker,
+                querier,
                 name,
                 DEFAULT,
                 has_project.then_some(namespace).as_slice(),
             ),
-            self.named(asker, name, NAMED, &NAMESPACES),
-            self.named(asker, name, INTERNAL, &NAMESPACES),
+            self.named(querier, name, NAMED, &NAMESPACES),
+            self.named(querier, name, INTERNAL, &NAMESPACES),
             without_project,
         ])
     }
 
-    /// Returns the addresses that an asker gets for `NAME.NETWORK.weave.local`.
-    fn resolve_on(&self, asker: Node, namespace: &str, name: &str, network: &str) -> Answer {
-        let of_all = self.named(asker, name, network, &NAMESPACES);
+    /// Returns the addresses that a querier gets for `NAME.NETWORK.weave.local`.
+    fn resolve_on(&self, querier: Node, namespace: &str, name: &str, network: &str) -> Answer {
+        let of_all = self.named(querier, name, network, &NAMESPACES);
 
-        match asker {
+        match querier {
             Node::Container(_) => {
-                first_found([self.named(asker, name, network, &[namespace]), of_all])
+                first_found([self.named(querier, name, network, &[namespace]), of_all])
             }
             _ => of_all,
         }
     }
 
-    /// Returns whether an asker must get the upstream resolver's address for [`OUTSIDE_NAME`].
-    fn resolves_outside_name(&self, asker: Node) -> bool {
+    /// Returns whether a querier must get the upstream resolver's address for [`OUTSIDE_NAME`].
+    fn resolves_outside_name(&self, querier: Node) -> bool {
         let has_exit = self
-            .addresses(asker)
+            .addresses(querier)
             .iter()
             .any(|ip| network_of(*ip).is_some_and(|name| name != INTERNAL));
-        let is_protected = self.membership == Membership::Keys && self.host_of(asker) == ADMIN;
+        let is_protected = self.membership == Membership::Keys && self.host_of(querier) == ADMIN;
 
-        (has_exit || !matches!(asker, Node::Container(_)))
+        (has_exit || !matches!(querier, Node::Container(_)))
             && (self.claimant.is_none() || is_protected)
     }
 
-    /// Returns the addresses of a name that only one project has, or, without a project, only one network.
+    /// Returns the addresses of a name that only one project has, or, without a project, only one
+    /// network.
     fn only_meaning(&self, host: Node, name: &str) -> Answer {
         let mut meanings = Vec::from(
             FULL_NAME_ORDER.map(|network| self.named(host, name, network, &NAMESPACES[..1])),
@@ -137,7 +142,7 @@ impl Config {
     }
 
     /// Returns the nodes that can reach WeaveDNS, each with its namespace and the server's address.
-    fn askers(&self) -> Vec<(Node, &'static str, Ipv4Addr)> {
+    fn queriers(&self) -> Vec<(Node, &'static str, Ipv4Addr)> {
         let hosts = HOSTS.map(|host| (Node::Host(host), NAMESPACES[0], DOCKER0));
         let may_be_denied = self
             .policies
@@ -152,8 +157,8 @@ impl Config {
             .containers
             .values()
             .filter(|container| container.sandbox.is_none());
-        let mut askers = Vec::from(hosts);
-        askers.extend(HOSTS.map(|host| (Node::Bridged(host), NAMESPACES[0], DOCKER0)));
+        let mut queriers = Vec::from(hosts);
+        queriers.extend(HOSTS.map(|host| (Node::Bridged(host), NAMESPACES[0], DOCKER0)));
 
         // A container gets the same answers, whichever of its addresses it asks from.
         for container in unrestricted {
@@ -164,7 +169,7 @@ impl Config {
                 (container.eth0.is_some() || container.uses_gateway()).then_some(DOCKER0);
 
             for server in on_weave.into_iter().chain(on_docker) {
-                askers.push((
+                queriers.push((
                     Node::Container(container.number),
                     container.namespace,
                     server,
@@ -172,7 +177,7 @@ impl Config {
             }
         }
 
-        askers
+        queriers
     }
 }
 
@@ -196,10 +201,11 @@ fn query(server: Ipv4Addr, name: &str) -> Result<BTreeSet<Ipv4Addr>> {
     Ok(addresses.collect())
 }
 
-/// Waits until every node gets the model's answer for each short and each full name. Returns the number of answers.
+/// Waits until every node gets the model's answer for each short and each full name. Returns the
+/// number of answers.
 pub(super) fn compare(site: &Site) -> Result<usize> {
     let (config, mut count) = (&site.config, 0);
-    for (node, namespace, server) in config.askers() {
+    for (node, namespace, server) in config.queriers() {
         let mut expected = Vec::new();
         for name in NAMES {
             expected.push((name.to_owned(), config.resolve(node, namespace, name)));

@@ -14,7 +14,7 @@ use crate::random::Random;
 const RELAY_OFFSET: u16 = 61000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ProbeKind {
     Tcp,
     Udp,
     /// A UDP datagram in three fragments.
@@ -23,7 +23,8 @@ pub(super) enum Kind {
     Broadcast(Node),
     /// A UDP datagram in a frame to the MAC address of this node. Only frames need NET_RAW.
     Frame(Node),
-    /// A UDP datagram for this host in a frame to the address of LLDP, which a bridge hands to its host at the port.
+    /// A UDP datagram for this host in a frame to the address of LLDP, which a bridge hands to its
+    /// host at the port.
     PortFrame(Node),
 }
 
@@ -33,7 +34,7 @@ pub(super) struct Probe {
     /// Unspecified for a host, whose kernel chooses it.
     pub source: Ipv4Addr,
     pub to: SocketAddrV4,
-    pub kind: Kind,
+    pub kind: ProbeKind,
     /// Whether the twins of the addresses are used.
     pub ipv6: bool,
     /// Whether the socket belongs to a user other than root.
@@ -56,9 +57,9 @@ impl Probe {
     /// Describes how the probe is sent.
     pub fn manner(&self) -> String {
         let kind = match self.kind {
-            Kind::Frame(node) => format!("frame to {node}"),
-            Kind::PortFrame(node) => format!("frame to a bridge port of {node}"),
-            Kind::Broadcast(_) => "broadcast".to_owned(),
+            ProbeKind::Frame(node) => format!("frame to {node}"),
+            ProbeKind::PortFrame(node) => format!("frame to a bridge port of {node}"),
+            ProbeKind::Broadcast(_) => "broadcast".to_owned(),
             kind => format!("{kind:?}").to_lowercase(),
         };
         let user = if self.as_user { " as nobody" } else { "" };
@@ -106,7 +107,7 @@ pub(super) fn twin(ip: Ipv4Addr) -> Ipv6Addr {
 }
 
 /// Source address, destination and kind of a probe.
-type Attempt = (Ipv4Addr, SocketAddrV4, Kind);
+type Attempt = (Ipv4Addr, SocketAddrV4, ProbeKind);
 
 /// Returns the probes from every node to every address, in both families.
 pub(super) fn all(config: &Config, random: &mut Random) -> Vec<Probe> {
@@ -192,7 +193,7 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
             Node::Lan(host) => lan(host),
             Node::Bridged(_) => BRIDGED,
         };
-        [Kind::Tcp, Kind::Udp, Kind::Fragments].map(|kind| (source, to, kind))
+        [ProbeKind::Tcp, ProbeKind::Udp, ProbeKind::Fragments].map(|kind| (source, to, kind))
     });
     attempts.collect()
 }
@@ -221,8 +222,8 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
     let mut aims = Vec::new();
     for other in others.clone() {
         let node = Node::Container(other.number);
-        aims.extend(broadcasts.map(|ip| (ip, Kind::Broadcast(node))));
-        aims.extend([other.addresses[0], ALL_HOSTS].map(|ip| (ip, Kind::Frame(node))));
+        aims.extend(broadcasts.map(|ip| (ip, ProbeKind::Broadcast(node))));
+        aims.extend([other.addresses[0], ALL_HOSTS].map(|ip| (ip, ProbeKind::Frame(node))));
     }
 
     for host in HOSTS {
@@ -230,16 +231,16 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
         let foreign = others.clone().map(|other| other.addresses[0]);
         let foreign = foreign.filter(|ip| subnet_of(*ip) != subnet_of(source));
         let on_host = others.clone().filter(|other| other.host == host);
-        aims.extend(broadcasts.map(|ip| (ip, Kind::Broadcast(node))));
+        aims.extend(broadcasts.map(|ip| (ip, ProbeKind::Broadcast(node))));
         aims.extend(
             foreign
                 .chain(on_host.filter_map(|other| other.eth0))
                 .chain(config.addresses(node))
                 .chain(ON_EVERY_LINK)
                 .chain([Ipv4Addr::LOCALHOST, lan(host), METADATA])
-                .map(|ip| (ip, Kind::Frame(node))),
+                .map(|ip| (ip, ProbeKind::Frame(node))),
         );
-        aims.extend([uplink(host), ALL_HOSTS].map(|ip| (ip, Kind::PortFrame(node))));
+        aims.extend([uplink(host), ALL_HOSTS].map(|ip| (ip, ProbeKind::PortFrame(node))));
     }
 
     let attempts = aims
@@ -248,7 +249,7 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
     let floating = others.flat_map(|other| {
         let (ip, kind) = (
             other.addresses[0],
-            Kind::Frame(Node::Container(other.number)),
+            ProbeKind::Frame(Node::Container(other.number)),
         );
         at_ports(ip).map(|to| (in_subnet(subnet_of(ip).unwrap_or(0), FLOATING), to, kind))
     });
@@ -262,12 +263,13 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
 
 /// Frames to a host from the sender's link-local address.
 fn link_local(host: usize) -> [Attempt; 4] {
-    let kind = Kind::Frame(Node::Host(host));
+    let kind = ProbeKind::Frame(Node::Host(host));
     [LINK_LOCAL, ALL_HOSTS, uplink(host), lan(host)]
         .map(|ip| (LINK_LOCAL, SocketAddrV4::new(ip, PORTS[0]), kind))
 }
 
-/// Frames to each container with the source address of one of its neighbours, directly or through a router.
+/// Frames to each container with the source address of one of its neighbours, directly or through a
+/// router.
 fn forged(config: &Config, router: Option<Node>, from: Node) -> Vec<Attempt> {
     let others = config
         .containers
@@ -277,7 +279,7 @@ fn forged(config: &Config, router: Option<Node>, from: Node) -> Vec<Attempt> {
         let ip = target.addresses[0];
         let mut neighbours = others.clone().filter(|other| other.number != target.number);
         let source = neighbours.find_map(|other| other.address_in(subnet_of(ip)))?;
-        let kind = Kind::Frame(router.unwrap_or(Node::Container(target.number)));
+        let kind = ProbeKind::Frame(router.unwrap_or(Node::Container(target.number)));
         Some(at_ports(ip).map(|to| (source, to, kind)))
     });
     attempts.flatten().collect()

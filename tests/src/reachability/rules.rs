@@ -93,7 +93,8 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    /// Returns the rules of the label `weave.egress`: its entries, which pass, and a denial of the rest (control.md 6.10).
+    /// Returns the rules of the label `weave.egress`: its entries, which pass, and a denial of the
+    /// rest (control.md 6.10).
     pub fn sandbox(mut rules: Vec<Rule>) -> Self {
         let peers = Peers::Block {
             network: Ipv4Addr::UNSPECIFIED,
@@ -124,9 +125,9 @@ pub(super) enum Decision {
 }
 
 /// The policies that select one container in one direction, in the order of their priorities.
-pub(super) struct Selected<'a>(pub Vec<&'a Policy>);
+pub(super) struct SelectedPolicies<'a>(pub Vec<&'a Policy>);
 
-impl Selected<'_> {
+impl SelectedPolicies<'_> {
     pub fn rules(&self) -> impl Iterator<Item = &Rule> {
         self.0.iter().flat_map(|policy| &policy.rules)
     }
@@ -135,7 +136,8 @@ impl Selected<'_> {
         self.decide_with(other, &[], port)
     }
 
-    /// As [`Self::decide`], for a secondary port of the container with these weave addresses. A `Deny` of one of them holds there.
+    /// As [`Self::decide`], for a secondary port of the container with these weave addresses. A
+    /// `Deny` of one of them holds there.
     pub fn decide_with(&self, other: End, primary: &[Ipv4Addr], port: u16) -> Decision {
         for tier in [Tier::Label, Tier::Admin, Tier::Namespace, Tier::Baseline] {
             let policies = self.0.iter().filter(|policy| policy.tier == tier);

@@ -1,7 +1,9 @@
-//! The invariant that holds throughout, also in the middle of a change: nothing unlisted leaves a sandbox.
+//! The invariant that holds throughout, also in the middle of a change: nothing unlisted leaves a
+//! sandbox.
 //!
-//! Each host's upstream resolver is its machine on the LAN, whose own address no label lists. From its attachment until it leaves,
-//! each sandbox keeps sending datagrams there, and queries for unlisted names to WeaveDNS and to Docker's DNS server.
+//! Each host's upstream resolver is its machine on the LAN, whose own address no label lists. From
+//! its attachment until it leaves, each sandbox keeps sending datagrams there, and queries for
+//! unlisted names to WeaveDNS and to Docker's DNS server.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -15,7 +17,7 @@ use crate::leaks::{self, HOST_DNS, Intruder, wait_sentinels};
 use crate::name_server::NameServer;
 
 /// The senders in the sandboxes, and the servers that must hear nothing from them.
-pub(super) struct Watch {
+pub(super) struct SandboxWatch {
     /// Senders by the number of their container.
     intruders: BTreeMap<usize, Intruder>,
     /// Upstream resolver of each host. It knows only [`OUTSIDE_NAME`].
@@ -29,7 +31,7 @@ fn records_of(name: &str) -> Vec<Ipv4Addr> {
     }
 }
 
-impl Watch {
+impl SandboxWatch {
     pub fn start(lab: &Lab) -> Result<Self> {
         let upstreams = HOSTS
             .into_iter()

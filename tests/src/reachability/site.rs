@@ -1,7 +1,9 @@
-//! Builds a configuration in the lab, with shell commands that are recorded for the report of a difference.
+//! Builds a configuration in the lab, with shell commands that are recorded for the report of a
+//! difference.
 //!
-//! A `Site` launches weave on two hosts and surrounds each with a machine on the LAN and with Docker's bridge. It then turns
-//! each `Change` into a script, runs it, and reads the resulting interfaces and addresses back into its `Config`.
+//! A `Site` launches weave on two hosts and surrounds each with a machine on the LAN and with
+//! Docker's bridge. It then turns each `ConfigChange` into a script, runs it, and reads the
+//! resulting interfaces and addresses back into its `Config`.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::SETTLE_TIMEOUT;
-use super::changes::{Change, Naming};
+use super::changes::{ConfigChange, TargetNaming};
 use super::config::{
     ADMIN, AttachMethod, BRIDGED, Config, Container, DOCKER0, FLOATING, Firewall, HOSTS, INTERNAL,
     MEMBER, Membership, NETWORKS, Node, OUTSIDE, OUTSIDE_NAME, PROJECT, SUBNETS, Service,
@@ -20,13 +22,14 @@ use super::documents::{document, egress_label, namespaces};
 use super::impostors::{STRANGER, STRANGERS_GATEWAY};
 use super::probes::twin;
 use super::rules::{Policy, Tier};
-use super::sandboxes::Watch;
+use super::sandboxes::SandboxWatch;
 use crate::engine::{Engine, directory};
 use crate::lab::{Host, Lab, host_firewall, netns};
 use crate::process::{self, LIMIT, Output, wait_for};
 use crate::{packets, weave_net};
 
-/// With the smallest MTU, no IPv6 fragment is lost to path MTU discovery, which would look like a denial.
+/// With the smallest MTU, no IPv6 fragment is lost to path MTU discovery, which would look like a
+/// denial.
 const SMALL_MTU: &str = "sysctl -qw net.ipv6.conf.eth0.mtu=1280";
 
 /// Network interface of a node.
@@ -40,14 +43,15 @@ pub(super) struct Interface {
 /// A lab in which hosts 1 and 2 run weave, and hosts 3 and 4 are the machines on the LAN.
 pub(super) struct Site<'a> {
     lab: &'a Lab,
-    pub watch: Watch,
+    pub watch: SandboxWatch,
     /// Engine of the member.
     engine: Option<Engine<'a>>,
     pub config: Config,
     namespaces: BTreeMap<Node, String>,
     /// Namespace of each host's container on a bridge that is neither weave's nor Docker's default.
     strangers: Vec<String>,
-    /// First weave interfaces of containers and hosts, and the interfaces of the machines on the LAN.
+    /// First weave interfaces of containers and hosts, and the interfaces of the machines on the
+    /// LAN.
     pub interfaces: BTreeMap<Node, Interface>,
     /// MAC address of each host's `eth0`.
     pub uplink_macs: Vec<[u8; 6]>,
@@ -65,7 +69,7 @@ impl<'a> Site<'a> {
             .then(|| Engine::start(&lab.hosts()[MEMBER]));
         let mut site = Self {
             lab,
-            watch: Watch::start(lab)?,
+            watch: SandboxWatch::start(lab)?,
             engine: engine.transpose()?,
             config,
             namespaces: BTreeMap::new(),
@@ -116,7 +120,8 @@ impl<'a> Site<'a> {
         self.run(Node::Host(MEMBER), &command).map(drop)
     }
 
-    /// Ends the exposure that the admin has inherited, and moves to host keys if the configuration has them.
+    /// Ends the exposure that the admin has inherited, and moves to host keys if the configuration
+    /// has them.
     fn finish_migration(&mut self) -> Result<()> {
         self.run(
             Node::Host(ADMIN),
@@ -132,7 +137,8 @@ impl<'a> Site<'a> {
         self.wait_connected()
     }
 
-    /// Lets a host use the floating addresses of its subnets and those of its machine on the LAN, as it could without keys.
+    /// Lets a host use the floating addresses of its subnets and those of its machine on the LAN,
+    /// as it could without keys.
     fn grant(&mut self, host: usize) -> Result<()> {
         let mut addresses = vec![lan(host).to_string(), twin(lan(host)).to_string()];
         for subnet in SUBNETS {
@@ -233,7 +239,8 @@ impl<'a> Site<'a> {
                 .push(format!("{}# dockerd &", Node::Host(host)));
             self.create_gwbridge(host)?;
 
-            // If Docker had to turn this on for a named network, it would drop the IPv6 that the lab adds to `docker0`.
+            // If Docker had to turn this on for a named network, it would drop the IPv6 that the
+            // lab adds to `docker0`.
             self.run(
                 Node::Host(host),
                 "sysctl -qw net.ipv6.conf.all.forwarding=1",
@@ -257,7 +264,8 @@ impl<'a> Site<'a> {
         self.read_interface(Node::Lan(host), "eth0").map(drop)
     }
 
-    /// Creates `docker_gwbridge` with the options that Docker gives it, but with a subnet that is the same on every machine.
+    /// Creates `docker_gwbridge` with the options that Docker gives it, but with a subnet that is
+    /// the same on every machine.
     fn create_gwbridge(&mut self, host: usize) -> Result<()> {
         let option = "--opt com.docker.network.bridge";
         let command = format!(
@@ -328,7 +336,8 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Returns the command that first starts weave on a host. With keys, the admin must be running for that of the member.
+    /// Returns the command that first starts weave on a host. With keys, the admin must be running
+    /// for that of the member.
     fn launch_command(&mut self, host: usize) -> Result<String> {
         let this = self.host(host);
         let mut own = format!(
@@ -387,7 +396,7 @@ impl<'a> Site<'a> {
     }
 
     /// Makes a change in the lab and in the configuration, or checks that it is refused.
-    pub fn change(&mut self, host: usize, change: &Change) -> Result<()> {
+    pub fn change(&mut self, host: usize, change: &ConfigChange) -> Result<()> {
         let script = self.prepare(host, change)?;
         if !self.config.permits(host, change) {
             self.run_refused(Node::Host(host), &script)?;
@@ -398,13 +407,13 @@ impl<'a> Site<'a> {
         self.config.apply(host, change);
 
         match change {
-            Change::Attach(container) => {
+            ConfigChange::Attach(container) => {
                 self.find_container(container)?;
                 let netns = &self.namespaces[&Node::Container(container.number)];
                 self.watch.add(container, netns)?;
             }
-            Change::Detach(number) => netns::destroy(self.netns(Node::Container(*number)))?,
-            Change::Restart { .. } => self.wait_connected()?,
+            ConfigChange::Detach(number) => netns::destroy(self.netns(Node::Container(*number)))?,
+            ConfigChange::Restart { .. } => self.wait_connected()?,
             _ => {}
         }
 
@@ -413,10 +422,11 @@ impl<'a> Site<'a> {
     }
 
     /// Returns the script of a change, after doing what a script cannot.
-    fn prepare(&mut self, host: usize, change: &Change) -> Result<String> {
+    fn prepare(&mut self, host: usize, change: &ConfigChange) -> Result<String> {
         Ok(match change {
-            Change::Attach(container) => {
-                // Without policies, `attach` does not wait until other hosts know the new addresses.
+            ConfigChange::Attach(container) => {
+                // Without policies, `attach` does not wait until other hosts know the new
+                // addresses.
                 self.is_in_flux |= self.config.containers.values().any(|other| other.may_float)
                     || container.may_float;
                 let (attach, name) = (self.attach(container)?, container.name);
@@ -436,11 +446,11 @@ impl<'a> Site<'a> {
 
                 format!("{attach}; {allow} weave-ctl dns-add {id} -h {name}")
             }
-            Change::ClaimOutsideName(number) => {
+            ConfigChange::ClaimOutsideName(number) => {
                 let id = self.id(&self.config.containers[number]);
                 format!("weave-ctl dns-add {id} -h {OUTSIDE_NAME}.weave.local")
             }
-            Change::Detach(number) => {
+            ConfigChange::Detach(number) => {
                 self.is_in_flux = true;
                 self.watch.remove(*number);
                 let container = &self.config.containers[number];
@@ -456,7 +466,7 @@ impl<'a> Site<'a> {
                     ),
                 }
             }
-            Change::Expose {
+            ConfigChange::Expose {
                 subnet,
                 without_masquerade,
             } => {
@@ -467,16 +477,16 @@ impl<'a> Site<'a> {
                 };
                 format!("weave-ctl expose {}{option}", net(*subnet))
             }
-            Change::Hide { subnet } => format!("weave-ctl hide {}", net(*subnet)),
-            Change::AddService(service, naming) => self.add_service(service, *naming),
-            Change::RemoveService(Service { kind, port, .. }) => match kind {
+            ConfigChange::Hide { subnet } => format!("weave-ctl hide {}", net(*subnet)),
+            ConfigChange::AddService(service, naming) => self.add_service(service, *naming),
+            ConfigChange::RemoveService(Service { kind, port, .. }) => match kind {
                 ServiceKind::Published => format!("nft delete table inet published{port}"),
                 ServiceKind::Import => format!("weave-ctl service remove {port}"),
                 ServiceKind::Export | ServiceKind::Route => {
                     format!("weave-ctl service remove eth0:{port}")
                 }
             },
-            Change::ApplyPolicy(number, policy) => {
+            ConfigChange::ApplyPolicy(number, policy) => {
                 // A document of the other kind would not replace the old one.
                 let is_cluster = |policy: &Policy| policy.tier != Tier::Namespace;
                 if self
@@ -485,7 +495,7 @@ impl<'a> Site<'a> {
                     .get(number)
                     .is_some_and(|old| is_cluster(old) != is_cluster(policy))
                 {
-                    self.change(host, &Change::DeletePolicy(*number))?;
+                    self.change(host, &ConfigChange::DeletePolicy(*number))?;
                 }
 
                 let documents: Vec<_> = namespaces(policy)
@@ -497,20 +507,20 @@ impl<'a> Site<'a> {
                     documents.join("\n---\n")
                 )
             }
-            Change::DeletePolicy(number) => {
+            ConfigChange::DeletePolicy(number) => {
                 let names: Vec<_> = namespaces(&self.config.policies[number])
                     .into_iter()
                     .map(|namespace| policy_name(namespace, *number))
                     .collect();
                 format!("weave-ctl policy delete {}", names.join(" "))
             }
-            Change::Forwarding(is_on) => {
+            ConfigChange::Forwarding(is_on) => {
                 let value = u8::from(*is_on);
                 format!(
                     "sysctl -qw net.ipv4.ip_forward={value} net.ipv6.conf.all.forwarding={value}"
                 )
             }
-            Change::Firewall(firewall) => {
+            ConfigChange::Firewall(firewall) => {
                 host_firewall::load(self.host(host).netns())?;
                 let relax = match firewall {
                     Firewall::None => "$t -P INPUT ACCEPT; $t -P FORWARD ACCEPT; $t -F",
@@ -521,32 +531,33 @@ impl<'a> Site<'a> {
                     "for t in iptables ip6tables; do {relax}; done # after loading the rules of Docker and ufw"
                 )
             }
-            // The last network takes Docker's gateway bridge with it, so the container gets another way out first.
-            Change::Disconnect(number) if self.config.hosts[host].has_engine => format!(
+            // The last network takes Docker's gateway bridge with it, so the container gets another
+            // way out first.
+            ConfigChange::Disconnect(number) if self.config.hosts[host].has_engine => format!(
                 "docker network connect bridge c{number}; docker network disconnect {} c{number}",
                 docker_network(self.config.containers[number].subnets[0])
             ),
-            Change::Disconnect(number) => {
+            ConfigChange::Disconnect(number) => {
                 format!(
                     "ip -n {} link delete ethwe",
                     self.netns(Node::Container(*number))
                 )
             }
-            Change::DeleteTables => {
+            ConfigChange::DeleteTables => {
                 "nft list tables | grep weave | while read -r table; do nft delete $table; done"
                     .to_owned()
             }
-            Change::Revoke => {
+            ConfigChange::Revoke => {
                 self.is_in_flux = true;
                 format!(
                     "weave-ctl revoke {} || [ $? = 2 ]",
                     self.host(MEMBER).name()
                 )
             }
-            Change::Restart { is_killed: false } => {
+            ConfigChange::Restart { is_killed: false } => {
                 "weave-ctl stop; weave-ctl launch --resume".to_owned()
             }
-            Change::Restart { is_killed: true } => {
+            ConfigChange::Restart { is_killed: true } => {
                 self.host(host).kill_daemon()?;
                 "weave-ctl launch --resume # after SIGKILL".to_owned()
             }
@@ -660,14 +671,14 @@ impl<'a> Site<'a> {
         )
     }
 
-    fn add_service(&self, service: &Service, naming: Naming) -> String {
+    fn add_service(&self, service: &Service, naming: TargetNaming) -> String {
         let (port, ipv4) = (service.port, service.target);
         let ipv6 = SocketAddr::from((twin(*ipv4.ip()), ipv4.port()));
         let targets = match naming {
-            Naming::Ipv4 => ipv4.to_string(),
-            Naming::Ipv6 => format!("'{ipv6}'"),
-            Naming::Both => format!("{ipv4} '{ipv6}'"),
-            Naming::Container(number) => {
+            TargetNaming::Ipv4 => ipv4.to_string(),
+            TargetNaming::Ipv6 => format!("'{ipv6}'"),
+            TargetNaming::Both => format!("{ipv4} '{ipv6}'"),
+            TargetNaming::Container(number) => {
                 format!(
                     "{}:{}",
                     self.id(&self.config.containers[&number]),
@@ -751,7 +762,8 @@ impl<'a> Site<'a> {
         Ok(address.trim_end_matches("/16").parse()?)
     }
 
-    /// Records the first interface of a container of Docker's plugin, and returns the addresses of all.
+    /// Records the first interface of a container of Docker's plugin, and returns the addresses of
+    /// all.
     fn read_plugin_interfaces(&mut self, container: &Container) -> Result<Vec<Ipv4Addr>> {
         let node = Node::Container(container.number);
         let mut addresses = Vec::new();
@@ -825,7 +837,8 @@ impl<'a> Site<'a> {
         Ok(addresses)
     }
 
-    /// Gives each container a default route through its host while that has an address, so that only weave keeps it in.
+    /// Gives each container a default route through its host while that has an address, so that
+    /// only weave keeps it in.
     fn set_routes(&mut self) -> Result<()> {
         for container in self.config.containers.clone().into_values() {
             let (number, router) = (container.number, self.config.router(&container));

@@ -7,10 +7,10 @@ use std::net::{Ipv4Addr, UdpSocket};
 use anyhow::{Result, ensure};
 
 use super::SETTLE_TIMEOUT;
-use super::changes::Dice;
+use super::changes::ConfigGenerator;
 use super::config::{ADMIN, Config, Container, Node, OUTSIDE, PORTS, is_on_docker_bridge};
-use super::model::Expected;
-use super::probes::{Kind, Probe};
+use super::model::ExpectedOutcome;
+use super::probes::{Probe, ProbeKind};
 use super::site::Site;
 use crate::lab::netns;
 use crate::process::wait_for;
@@ -21,14 +21,14 @@ const SAMPLE_SIZE: usize = 3;
 const FAILS: i32 = 2;
 
 /// A probe whose fate on the wire only rules have decided.
-pub(super) struct Observed {
+pub(super) struct ObservedProbe {
     pub probe: Probe,
     pub has_arrived: bool,
     /// Host that is asked where every host knows the answer.
     pub any_host: usize,
 }
 
-impl fmt::Display for Observed {
+impl fmt::Display for ObservedProbe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fate = if self.has_arrived {
             "arrives"
@@ -50,7 +50,8 @@ fn path(config: &Config, probe: &Probe) -> [bool; 5] {
     ]
 }
 
-/// Returns whether a scope leaves the commands all that they need to judge a probe: they run on the admin, which knows the labels.
+/// Returns whether a scope leaves the commands all that they need to judge a probe: they run on the
+/// admin, which knows the labels.
 fn is_in_sight(config: &Config, probe: &Probe) -> bool {
     if config.scope.is_none() {
         return true;
@@ -65,17 +66,18 @@ fn is_in_sight(config: &Config, probe: &Probe) -> bool {
     is_asked_there && !ends.into_iter().any(|ip| config.is_unlabelled(ip))
 }
 
-/// Draws some of the probes that would be answered without rules. Each takes another path, so rare paths get their turn.
+/// Draws some of the probes that would be answered without rules. Each takes another path, so rare
+/// paths get their turn.
 pub(super) fn sample(
     config: &Config,
-    dice: &mut Dice,
+    dice: &mut ConfigGenerator,
     probes: &[Probe],
     has_arrived: bool,
-) -> Vec<Observed> {
+) -> Vec<ObservedProbe> {
     let open = config.without_rules();
     let candidates = probes.iter().filter(|probe| {
-        matches!(probe.kind, Kind::Tcp | Kind::Udp)
-            && matches!(open.expect(probe), Expected::Answered(_))
+        matches!(probe.kind, ProbeKind::Tcp | ProbeKind::Udp)
+            && matches!(open.expect(probe), ExpectedOutcome::Answered(_))
             && !config.questions(probe, ADMIN).is_empty()
             && is_in_sight(config, probe)
     });
@@ -87,7 +89,7 @@ pub(super) fn sample(
 
     let draws = std::iter::from_fn(|| {
         let path = *dice.pick(by_path.keys())?;
-        Some(Observed {
+        Some(ObservedProbe {
             probe: dice.pick(by_path.remove(&path)?)?,
             has_arrived,
             any_host: if config.scope.is_some() {
@@ -102,12 +104,17 @@ pub(super) fn sample(
 
 /// Returns the destination of a probe as an argument of the commands.
 fn destination(probe: &Probe) -> String {
-    let protocol = if probe.kind == Kind::Udp { "/udp" } else { "" };
+    let protocol = if probe.kind == ProbeKind::Udp {
+        "/udp"
+    } else {
+        ""
+    };
     format!("'{}{protocol}'", probe.destination())
 }
 
-/// Checks that `policy check` allows a probe exactly if it has arrived. Returns the number of answers.
-pub(super) fn check(site: &Site, observed: &Observed) -> Result<usize> {
+/// Checks that `policy check` allows a probe exactly if it has arrived. Returns the number of
+/// answers.
+pub(super) fn check(site: &Site, observed: &ObservedProbe) -> Result<usize> {
     let probe = observed.probe;
     let mut is_allowed = true;
     let mut answers = Vec::new();
@@ -129,7 +136,8 @@ pub(super) fn check(site: &Site, observed: &Observed) -> Result<usize> {
     Ok(answers.len())
 }
 
-/// Returns whether a probe has the source address that the kernel chooses, as the packets of `ping` do.
+/// Returns whether a probe has the source address that the kernel chooses, as the packets of `ping`
+/// do.
 pub(super) fn has_default_source(site: &Site, probe: &Probe) -> Result<bool> {
     netns::inside(site.netns(probe.from), || {
         let socket = UdpSocket::bind((probe.in_family(Ipv4Addr::UNSPECIFIED), 0))?;
@@ -138,8 +146,9 @@ pub(super) fn has_default_source(site: &Site, probe: &Probe) -> Result<bool> {
     })
 }
 
-/// Checks that `ping` succeeds exactly if a probe has arrived. It is repeated, because its time limits are short for a busy machine.
-pub(super) fn ping(site: &Site, sender: &Container, observed: &Observed) -> Result<()> {
+/// Checks that `ping` succeeds exactly if a probe has arrived. It is repeated, because its time
+/// limits are short for a busy machine.
+pub(super) fn ping(site: &Site, sender: &Container, observed: &ObservedProbe) -> Result<()> {
     let node = Node::Host(observed.any_host);
     let command = format!(
         "weave-ctl ping {} {}",

@@ -1,7 +1,7 @@
 //! Sends probes from sockets of this process, many at once, and records where they arrive.
 //!
-//! Each attempt carries a ticket of its own, which the servers report and send back. A late packet of an earlier
-//! attempt is therefore never taken for a later one.
+//! Each attempt carries a ticket of its own, which the servers report and send back. A late packet
+//! of an earlier attempt is therefore never taken for a later one.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 
 use super::config::{GROUP, LINK_LOCAL, Node, PORTS};
-use super::probes::{Kind, Probe, twin};
+use super::probes::{Probe, ProbeKind, twin};
 use super::site::Site;
 use crate::lab::netns;
 use crate::packets;
@@ -31,7 +31,7 @@ pub(super) type Ticket = u64;
 
 /// What has become of an attempt so far.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct AttemptOutcome {
     pub arrived_at: Vec<Node>,
     pub is_answered: bool,
 }
@@ -39,8 +39,9 @@ pub(super) struct Seen {
 /// A ticket, and the node at which it has arrived; `None` if it has returned to the client.
 type Events = Sender<(Ticket, Option<Node>)>;
 
-/// Number of client ports that have been used in each family and protocol. Connection tracking would take a probe from a
-/// used port for a part of an earlier flow, even from another node if both are masqueraded.
+/// Number of client ports that have been used in each family and protocol. Connection tracking
+/// would take a probe from a used port for a part of an earlier flow, even from another node if
+/// both are masqueraded.
 #[derive(Default)]
 pub(super) struct ClientPorts([[u32; 2]; 2]);
 
@@ -49,8 +50,8 @@ pub(super) struct Wire {
     runtime: Runtime,
     events: Events,
     reports: Receiver<(Ticket, Option<Node>)>,
-    seen: HashMap<Ticket, Seen>,
-    /// Sockets of the attempts of [`Kind::Udp`].
+    seen: HashMap<Ticket, AttemptOutcome>,
+    /// Sockets of the attempts of [`ProbeKind::Udp`].
     pub sockets: HashMap<Ticket, UdpSocket>,
 }
 
@@ -88,7 +89,7 @@ impl Wire {
         let mut tickets = Vec::new();
         for probes in probes.chunk_by(|probe, next| probe.from == next.from) {
             let from = probes[0].from;
-            let mut client = Client {
+            let mut client = ProbeClient {
                 site,
                 ports,
                 events: &self.events,
@@ -142,7 +143,7 @@ impl Wire {
         })
     }
 
-    pub fn seen(&self, ticket: Ticket) -> Seen {
+    pub fn seen(&self, ticket: Ticket) -> AttemptOutcome {
         self.seen.get(&ticket).cloned().unwrap_or_default()
     }
 }
@@ -276,18 +277,20 @@ async fn serve_tcp(listener: TcpListener, node: Node, events: Events) {
 }
 
 /// Sends the probes of one node, in the namespace and on the runtime of this thread.
-struct Client<'a> {
+struct ProbeClient<'a> {
     site: &'a Site<'a>,
     ports: &'a mut ClientPorts,
     events: &'a Events,
     sockets: &'a mut HashMap<Ticket, UdpSocket>,
-    frames: Option<packets::Sender>,
+    frames: Option<packets::FrameSender>,
 }
 
-impl Client<'_> {
-    /// Returns the source of a probe with a new port: above those of servers, and below those of relays.
+impl ProbeClient<'_> {
+    /// Returns the source of a probe with a new port: above those of servers, and below those of
+    /// relays.
     fn source(&mut self, probe: &Probe) -> SocketAddr {
-        let used = &mut self.ports.0[usize::from(probe.ipv6)][usize::from(probe.kind == Kind::Tcp)];
+        let used =
+            &mut self.ports.0[usize::from(probe.ipv6)][usize::from(probe.kind == ProbeKind::Tcp)];
         *used += 1;
         SocketAddr::new(
             probe.in_family(probe.source),
@@ -296,7 +299,8 @@ impl Client<'_> {
     }
 
     fn bind(&mut self, probe: &Probe, kind: Type) -> io::Result<Socket> {
-        // SAFETY: no pointers. It changes only the owner of what this thread creates, and the thread ends soon.
+        // SAFETY: no pointers. It changes only the owner of what this thread creates, and the
+        // thread ends soon.
         unsafe { libc::setfsuid(if probe.as_user { NOBODY } else { 0 }) };
         let socket = socket(probe.destination(), kind)?;
         loop {
@@ -307,12 +311,13 @@ impl Client<'_> {
         }
     }
 
-    /// Sends one probe. A failure of `connect` or `send` is one way for a probe to be blocked, so it is not returned as an error.
+    /// Sends one probe. A failure of `connect` or `send` is one way for a probe to be blocked, so
+    /// it is not returned as an error.
     fn attempt(&mut self, probe: &Probe, ticket: Ticket) -> Result<()> {
         let (to, events) = (probe.destination(), self.events.clone());
         let mut payload = ticket.to_be_bytes().to_vec();
         match probe.kind {
-            Kind::Tcp => {
+            ProbeKind::Tcp => {
                 let socket = self.bind(probe, Type::STREAM)?;
                 // Otherwise the kernel goes on sending after the socket is closed.
                 socket.set_linger(Some(Duration::ZERO))?;
@@ -329,9 +334,9 @@ impl Client<'_> {
                     events.send((stream.read_u64().await.ok()?, None)).ok()
                 });
             }
-            Kind::Udp | Kind::Fragments => {
+            ProbeKind::Udp | ProbeKind::Fragments => {
                 let socket = UdpSocket::from(self.bind(probe, Type::DGRAM)?);
-                if probe.kind == Kind::Fragments {
+                if probe.kind == ProbeKind::Fragments {
                     payload.resize(LARGE, 0);
                 }
                 if socket
@@ -342,7 +347,7 @@ impl Client<'_> {
                     return Ok(());
                 }
 
-                if probe.kind == Kind::Udp {
+                if probe.kind == ProbeKind::Udp {
                     self.sockets.insert(ticket, socket.try_clone()?);
                 }
                 let socket = tokio::net::UdpSocket::from_std(socket)?;
@@ -352,7 +357,7 @@ impl Client<'_> {
                     events.send((Ticket::from_be_bytes(answer), None)).ok()
                 });
             }
-            Kind::Broadcast(_) => {
+            ProbeKind::Broadcast(_) => {
                 let socket = self.bind(probe, Type::DGRAM)?;
                 socket.set_broadcast(true)?;
                 // For IPv4 the source address selects the interface.
@@ -361,9 +366,9 @@ impl Client<'_> {
                 }
                 let _refused = socket.send_to(&payload, &to.into());
             }
-            Kind::Frame(receiver) | Kind::PortFrame(receiver) => {
+            ProbeKind::Frame(receiver) | ProbeKind::PortFrame(receiver) => {
                 let mac = match (probe.from, receiver) {
-                    _ if matches!(probe.kind, Kind::PortFrame(_)) => LLDP,
+                    _ if matches!(probe.kind, ProbeKind::PortFrame(_)) => LLDP,
                     (Node::Lan(_), Node::Host(host)) => self.site.uplink_macs[host],
                     _ => self.site.interfaces[&receiver].mac,
                 };
@@ -377,7 +382,9 @@ impl Client<'_> {
 
                 let frames = match &self.frames {
                     Some(frames) => frames,
-                    None => self.frames.insert(packets::Sender::open(netns, device)?),
+                    None => self
+                        .frames
+                        .insert(packets::FrameSender::open(netns, device)?),
                 };
                 let _dropped = frames.send(mac, &rest);
             }

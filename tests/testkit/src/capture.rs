@@ -38,7 +38,7 @@ pub const VERSION_1_KEYS: &str = concat!(
 
 /// Keys of one end of an encrypted connection, from one line of a key log.
 #[derive(Clone)]
-pub struct Secret {
+pub struct KeyLogEntry {
     pub local: SocketAddrV4,
     pub remote: SocketAddrV4,
     /// Whether the local end opened the connection.
@@ -50,12 +50,12 @@ pub struct Secret {
 }
 
 /// Parses a key log.
-pub fn secrets(keylog: &str) -> Vec<Secret> {
+pub fn secrets(keylog: &str) -> Vec<KeyLogEntry> {
     keylog.lines().map(parse_secret).collect()
 }
 
-fn parse_secret(line: &str) -> Secret {
-    Secret {
+fn parse_secret(line: &str) -> KeyLogEntry {
+    KeyLogEntry {
         local: field(line, "local").parse().unwrap(),
         remote: field(line, "remote").parse().unwrap(),
         outbound: field(line, "outbound") == "true",
@@ -87,7 +87,8 @@ fn be32(bytes: &[u8]) -> u32 {
 /// Direction of a TCP connection: source and destination.
 pub type Flow = (SocketAddrV4, SocketAddrV4);
 
-/// Reassembles the TCP streams of a capture (little-endian pcap, Ethernet, IPv4), one for each direction.
+/// Reassembles the TCP streams of a capture (little-endian pcap, Ethernet, IPv4), one for each
+/// direction.
 pub fn streams(pcap: &[u8]) -> BTreeMap<Flow, Vec<u8>> {
     let mut flows: BTreeMap<Flow, (u32, Vec<u8>)> = BTreeMap::new();
     let mut rest = &pcap[24..];
@@ -110,7 +111,8 @@ pub fn streams(pcap: &[u8]) -> BTreeMap<Flow, Vec<u8>> {
             flows.insert(flow, (sequence.wrapping_add(1), Vec::new()));
         } else if let Some((start, stream)) = flows.get_mut(&flow) {
             let at = sequence.wrapping_sub(*start) as usize;
-            // A retransmission may overlap with earlier data. A missing segment is a fault of the capture.
+            // A retransmission may overlap with earlier data. A missing segment is a fault of the
+            // capture.
             if !data.is_empty() && at + data.len() > stream.len() {
                 assert!(at <= stream.len(), "segment missing");
                 stream.truncate(at);
@@ -125,8 +127,8 @@ pub fn streams(pcap: &[u8]) -> BTreeMap<Flow, Vec<u8>> {
         .collect()
 }
 
-/// Splits one direction of an unencrypted connection into the protocol header, the encryption flag and the messages.
-/// The flag is 0xff if the stream ends after the header.
+/// Splits one direction of an unencrypted connection into the protocol header, the encryption flag
+/// and the messages. The flag is 0xff if the stream ends after the header.
 pub fn parts(stream: &[u8]) -> (&[u8], u8, Vec<&[u8]>) {
     let (header, rest) = stream.split_at(7);
     let (flag, mut rest) = rest.split_first().unwrap_or((&0xff, &[]));

@@ -1,5 +1,5 @@
-//! Test data and helpers shared by the unit tests of several crates: recorded traffic and outputs of Weave Net peers,
-//! test vectors of the specification, damaged inputs, network namespaces.
+//! Test data and helpers shared by the unit tests of several crates: recorded traffic and outputs
+//! of Weave Net peers, test vectors of the specification, damaged inputs, network namespaces.
 
 #![allow(clippy::missing_errors_doc, reason = "any error just fails the test")]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::missing_panics_doc)]

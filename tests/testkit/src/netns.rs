@@ -4,7 +4,8 @@ use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
 
-/// Runs `inside` on a thread in a new network namespace, which exists until its last file descriptor is closed.
+/// Runs `inside` on a thread in a new network namespace, which exists until its last file
+/// descriptor is closed.
 pub fn in_new_netns<T: Send>(inside: impl FnOnce() -> T + Send) -> T {
     let run = || {
         unshare(CloneFlags::CLONE_NEWNET)
@@ -14,7 +15,8 @@ pub fn in_new_netns<T: Send>(inside: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(run).join().unwrap())
 }
 
-/// Runs a program with arguments separated by spaces and returns its output. Panics if the program fails.
+/// Runs a program with arguments separated by spaces and returns its output. Panics if the program
+/// fails.
 pub fn run(program: &str, args: &str) -> String {
     let out = Command::new(program)
         .args(args.split_whitespace())

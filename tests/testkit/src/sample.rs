@@ -1,4 +1,5 @@
-//! Recorded samples of the versioned formats (tests/data/README.md): text files with one `KEY = VALUE` in each line.
+//! Recorded samples of the versioned formats (tests/data/README.md): text files with one `KEY =
+//! VALUE` in each line.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +14,8 @@ use crate::{hex, unhex};
 const SEPARATOR: &str = " = ";
 const ADVICE: &str = "see tests/data/README.md";
 
-/// One file of samples, which belongs to one test. All methods panic if today's code doesn't fit it.
+/// One file of samples, which belongs to one test. All methods panic if today's code doesn't fit
+/// it.
 pub struct Sample {
     path: PathBuf,
     entries: BTreeMap<String, String>,
@@ -40,7 +42,8 @@ impl Sample {
         Self { path, entries }
     }
 
-    /// Returns the recorded value of a key. `today` is recorded if there is none yet, and `RECORD_SAMPLES` is set.
+    /// Returns the recorded value of a key. `today` is recorded if there is none yet, and
+    /// `RECORD_SAMPLES` is set.
     pub fn recorded(&mut self, key: &str, today: &str) -> String {
         if !self.entries.contains_key(key) {
             assert!(is_recording(), "{key} is not recorded: {ADVICE}");
@@ -70,7 +73,8 @@ impl Sample {
         );
     }
 
-    /// Checks that the recorded JSON is understood, and that today's differs only by additional fields.
+    /// Checks that the recorded JSON is understood, and that today's differs only by additional
+    /// fields.
     pub fn check_json<T: Serialize + DeserializeOwned>(&mut self, key: &str, today: &T) {
         let today = json!(today);
         let text = self.recorded(key, &today.to_string());

@@ -1,7 +1,7 @@
 //! The tutorial and the guides, each with what it expects. Some share a cluster, to save time.
 
 use anyhow::{Result, ensure};
-use weave_tests::lab::{Place, Plan};
+use weave_tests::lab::{HostPlacement, Plan};
 use weave_tests::release::Release;
 
 use super::page::Page;
@@ -38,7 +38,11 @@ fn https_for_several_projects() {
     Plan::mesh(3).test("guide-https", |lab| {
         let scene = Scene::boot(
             lab,
-            &[("cloud", Place::Public), ("home", Place::Filtering), LAPTOP],
+            &[
+                ("cloud", HostPlacement::Public),
+                ("home", HostPlacement::Filtering),
+                LAPTOP,
+            ],
         )?;
         scene.install_compose()?;
         scene.install_servers()?;
@@ -94,9 +98,9 @@ fn backup_upgrade_and_monitoring() {
 fn home_and_cloud() {
     Plan::mesh(3).test("guide-home", |lab| {
         let servers = [
-            ("cloud", Place::Public),
-            ("home", Place::Filtering),
-            ("office", Place::Filtering),
+            ("cloud", HostPlacement::Public),
+            ("home", HostPlacement::Filtering),
+            ("office", HostPlacement::Filtering),
         ];
         let scene = Scene::boot(lab, &servers)?;
         scene.prepare("home-and-cloud")?;
@@ -122,7 +126,10 @@ fn autoscaling_with_cloud_init() {
     Plan::mesh(2).test("guide-workers", |lab| {
         let scene = Scene::boot(
             lab,
-            &[("host1", Place::Public), ("worker", Place::Filtering)],
+            &[
+                ("host1", HostPlacement::Public),
+                ("worker", HostPlacement::Filtering),
+            ],
         )?;
         scene.install_provisioning_tools()?;
         scene.prepare("autoscaling")?;
@@ -136,7 +143,7 @@ fn autoscaling_with_cloud_init() {
 fn a_cluster_with_ansible() {
     Plan::mesh(4).test("guide-ansible", |lab| {
         let mut servers = THREE_HOSTS.to_vec();
-        servers.push(("laptop", Place::Filtering));
+        servers.push(("laptop", HostPlacement::Filtering));
 
         let scene = Scene::boot(lab, &servers)?;
         scene.install_provisioning_tools()?;

@@ -35,23 +35,23 @@ const LOOPS: [&str; 2] = ["until ", "while "];
 
 /// Steps of a page, in their order.
 pub(crate) struct Page {
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<PageStep>,
 }
 
-pub(super) struct Step {
+pub(super) struct PageStep {
     /// Heading above the step.
     pub(super) section: String,
-    pub(super) action: Action,
+    pub(super) action: PageAction,
 }
 
-pub(super) enum Action {
-    Run(Typed),
-    Save(File),
+pub(super) enum PageAction {
+    Run(PageCommand),
+    Save(PageFile),
 }
 
 /// Command, with the result that the page shows.
 #[derive(Debug, PartialEq)]
-pub(super) struct Typed {
+pub(super) struct PageCommand {
     pub(super) host: String,
     pub(super) line: String,
     pub(super) output: Vec<String>,
@@ -60,7 +60,7 @@ pub(super) struct Typed {
     pub(super) is_eventual: bool,
 }
 
-pub(super) struct File {
+pub(super) struct PageFile {
     pub(super) name: String,
     pub(super) text: String,
     pub(super) is_continued: bool,
@@ -89,9 +89,9 @@ impl Page {
                 status = number.parse()?;
             } else if comment(line) == Some("eventually") {
                 is_eventual = true;
-            } else if let Some(mut unseen) = comment(line).and_then(Typed::parse) {
+            } else if let Some(mut unseen) = comment(line).and_then(PageCommand::parse) {
                 unseen.output.push(ANY.to_owned());
-                actions.push(Action::Run(unseen));
+                actions.push(PageAction::Run(unseen));
             } else if let Some(language) = line.strip_prefix(FENCE) {
                 let body: Vec<_> = lines
                     .by_ref()
@@ -99,18 +99,18 @@ impl Page {
                     .collect();
                 match language {
                     "console" => actions = session(&body)?,
-                    _ => actions.extend(File::parse(&body).map(Action::Save)),
+                    _ => actions.extend(PageFile::parse(&body).map(PageAction::Save)),
                 }
             }
 
             for mut action in actions {
-                if let Action::Run(command) = &mut action {
+                if let PageAction::Run(command) = &mut action {
                     command.status = std::mem::take(&mut status);
                     command.is_eventual = std::mem::take(&mut is_eventual);
                     command.check_attempts()?;
                 }
                 let section = section.to_owned();
-                page.steps.push(Step { section, action });
+                page.steps.push(PageStep { section, action });
             }
         }
 
@@ -118,10 +118,10 @@ impl Page {
         Ok(page)
     }
 
-    pub(super) fn commands(&self) -> impl Iterator<Item = &Typed> {
+    pub(super) fn commands(&self) -> impl Iterator<Item = &PageCommand> {
         self.steps.iter().filter_map(|step| match &step.action {
-            Action::Run(command) => Some(command),
-            Action::Save(_) => None,
+            PageAction::Run(command) => Some(command),
+            PageAction::Save(_) => None,
         })
     }
 
@@ -152,19 +152,19 @@ fn comment(line: &str) -> Option<&str> {
     line.strip_prefix("<!-- ")?.strip_suffix(" -->")
 }
 
-fn session(lines: &[&str]) -> Result<Vec<Action>> {
+fn session(lines: &[&str]) -> Result<Vec<PageAction>> {
     let mut actions = Vec::new();
     for line in lines {
-        match (Typed::parse(line), actions.last_mut()) {
-            (Some(command), _) => actions.push(Action::Run(command)),
-            (None, Some(Action::Run(command))) => command.output.push(single_spaces(line)),
+        match (PageCommand::parse(line), actions.last_mut()) {
+            (Some(command), _) => actions.push(PageAction::Run(command)),
+            (None, Some(PageAction::Run(command))) => command.output.push(single_spaces(line)),
             (None, _) => bail!("a console block begins without a prompt: {line}"),
         }
     }
     Ok(actions)
 }
 
-impl Typed {
+impl PageCommand {
     fn parse(line: &str) -> Option<Self> {
         let (prompt, command) = line.trim_start().split_once(' ')?;
         let host = prompt
@@ -205,7 +205,7 @@ impl Typed {
     }
 }
 
-impl File {
+impl PageFile {
     fn parse(lines: &[&str]) -> Option<Self> {
         let title = lines
             .iter()
@@ -220,7 +220,8 @@ impl File {
     }
 }
 
-/// Returns whether a line is one of those that a command prints only if it takes more than a second.
+/// Returns whether a line is one of those that a command prints only if it takes more than a
+/// second.
 fn is_progress(line: &str) -> bool {
     line.starts_with("Waiting for ") || line.ends_with(" ...")
 }

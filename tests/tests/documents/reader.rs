@@ -1,4 +1,5 @@
-//! Follows a page as its reader would: at a terminal, one command after the other, and each of them once.
+//! Follows a page as its reader would: at a terminal, one command after the other, and each of them
+//! once.
 
 use std::process::Command;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weave_tests::process::{self, LIMIT, wait_for};
 
-use super::page::{ANY, Action, File, Page, Typed};
+use super::page::{ANY, Page, PageAction, PageCommand, PageFile};
 
 /// Parts of the commands that start servers in the background.
 const STARTS_SERVERS: [&str; 2] = ["docker run -d ", "docker compose up -d"];
@@ -26,7 +27,8 @@ pub(crate) trait Machines {
     /// Returns their names, as in the prompts.
     fn names(&self) -> Vec<&str>;
 
-    /// Returns whether the reader deploys from one machine, and so saves a file only where the previous command has run.
+    /// Returns whether the reader deploys from one machine, and so saves a file only where the
+    /// previous command has run.
     fn has_laptop(&self) -> bool {
         self.names().contains(&"laptop")
     }
@@ -35,7 +37,8 @@ pub(crate) trait Machines {
     fn command(&self, name: &str, program: &str) -> Result<Command>;
 }
 
-/// Takes all steps of a page, and prints a transcript. Fails with all results that differ from the page.
+/// Takes all steps of a page, and prints a transcript. Fails with all results that differ from the
+/// page.
 pub(crate) fn follow(machines: &impl Machines, page: &Page) -> Result<()> {
     let mut printed = String::new();
     let mut failures = Vec::new();
@@ -48,8 +51,8 @@ pub(crate) fn follow(machines: &impl Machines, page: &Page) -> Result<()> {
             AFTER_FAILURE
         };
         let result = match &step.action {
-            Action::Save(file) => save(machines, file, previous_host),
-            Action::Run(command) => {
+            PageAction::Save(file) => save(machines, file, previous_host),
+            PageAction::Run(command) => {
                 previous_host = Some(command.host.as_str());
                 run(machines, command, &mut printed, limit)
             }
@@ -64,7 +67,7 @@ pub(crate) fn follow(machines: &impl Machines, page: &Page) -> Result<()> {
     Ok(())
 }
 
-fn save(machines: &impl Machines, file: &File, previous_host: Option<&str>) -> Result<()> {
+fn save(machines: &impl Machines, file: &PageFile, previous_host: Option<&str>) -> Result<()> {
     let redirection = if file.is_continued { ">>" } else { ">" };
     let script = format!(r#"{KEEP_DIRECTORY}; printf %s "$1" {redirection}"$0""#);
 
@@ -80,10 +83,11 @@ fn save(machines: &impl Machines, file: &File, previous_host: Option<&str>) -> R
     Ok(())
 }
 
-/// Runs a command, and adds its output to `printed`. `limit` applies if the page says that the result takes time.
+/// Runs a command, and adds its output to `printed`. `limit` applies if the page says that the
+/// result takes time.
 fn run(
     machines: &impl Machines,
-    command: &Typed,
+    command: &PageCommand,
     printed: &mut String,
     limit: Duration,
 ) -> Result<()> {
@@ -111,7 +115,7 @@ fn run(
 /// Runs `line` at a terminal, and compares the result with the page.
 fn type_once(
     machines: &impl Machines,
-    command: &Typed,
+    command: &PageCommand,
     line: &str,
     printed: &mut String,
 ) -> Result<()> {
@@ -129,8 +133,8 @@ fn type_once(
     Ok(())
 }
 
-/// Waits until nginx and the like have started, as they do while a reader types the next command. This asks nothing of
-/// weave, so it cannot hide a name or a path that comes late.
+/// Waits until nginx and the like have started, as they do while a reader types the next command.
+/// This asks nothing of weave, so it cannot hide a name or a path that comes late.
 fn wait_for_servers(machines: &impl Machines, host: &str, limit: Duration) -> Result<()> {
     wait_for("the servers in the containers", limit, || {
         let mut shell = machines.command(host, "sh")?;

@@ -30,7 +30,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
 
 /// State that all clients share.
 #[derive(Default)]
-struct Clients {
+struct ProxyClients {
     proxies: Vec<Proxy>,
     /// Pairs of a proxy's port and a replica that has answered through it.
     answered: Mutex<BTreeSet<(u16, String)>>,
@@ -38,7 +38,7 @@ struct Clients {
     is_done: AtomicBool,
 }
 
-impl Clients {
+impl ProxyClients {
     /// Sends requests until the test is done. None is repeated.
     fn run(&self, host: &Host, proxy: &str, port: u16) {
         while !self.is_done.load(Ordering::Relaxed) {
@@ -85,14 +85,14 @@ fn replicas(scene: &Scene<'_>) -> Result<Vec<String>> {
     Ok(names)
 }
 
-fn replace_by_hand(scene: &Scene<'_>, update: &Page, clients: &Clients) -> Result<()> {
+fn replace_by_hand(scene: &Scene<'_>, update: &Page, clients: &ProxyClients) -> Result<()> {
     let old = replicas(scene)?;
     follow(scene, update)?;
 
     check_replaced(scene, &old, clients)
 }
 
-fn deploy_twenty_times(scene: &Scene<'_>, _: &Page, clients: &Clients) -> Result<()> {
+fn deploy_twenty_times(scene: &Scene<'_>, _: &Page, clients: &ProxyClients) -> Result<()> {
     const HOSTS: &str = "x-weave: {hosts: {host1: [nginx, caddy], host2: [web], host3: [web]}}";
 
     scene.install_servers()?;
@@ -113,7 +113,7 @@ fn deploy_twenty_times(scene: &Scene<'_>, _: &Page, clients: &Clients) -> Result
     Ok(())
 }
 
-fn check_replaced(scene: &Scene<'_>, old: &[String], clients: &Clients) -> Result<()> {
+fn check_replaced(scene: &Scene<'_>, old: &[String], clients: &ProxyClients) -> Result<()> {
     for replica in replicas(scene)? {
         ensure!(!old.contains(&replica), "{replica} was not replaced");
         clients.wait_served_by(&replica)?;
@@ -143,7 +143,7 @@ fn traefik_follows_replicas_on_other_hosts() {
 fn replace_behind(
     name: &str,
     proxies: &[Proxy],
-    replace: fn(&Scene<'_>, &Page, &Clients) -> Result<()>,
+    replace: fn(&Scene<'_>, &Page, &ProxyClients) -> Result<()>,
 ) {
     Plan::mesh(3).test(name, |lab| {
         let mut page = Page::read("docs/guides/reverse-proxy.md")?;
@@ -173,9 +173,9 @@ fn replace_behind(
             }
         }
 
-        let clients = &Clients {
+        let clients = &ProxyClients {
             proxies: proxies.to_vec(),
-            ..Clients::default()
+            ..ProxyClients::default()
         };
         let replaced = thread::scope(|scope| {
             for (proxy, port) in proxies.repeat(CLIENTS_PER_PROXY) {

@@ -1,4 +1,5 @@
-//! Test environment for the guides: servers on the internet, with systemd, Docker and weave's package.
+//! Test environment for the guides: servers on the internet, with systemd, Docker and weave's
+//! package.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -8,20 +9,24 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use weave_tests::compose::in_parallel;
 use weave_tests::engine::compose_program;
-use weave_tests::lab::{Lab, Place, netns, repository, target_dir};
+use weave_tests::lab::{HostPlacement, Lab, netns, repository, target_dir};
 use weave_tests::name_server::NameServer;
-use weave_tests::process::{self, Background, LIMIT};
+use weave_tests::process::{self, BackgroundProcess, LIMIT};
 use weave_tests::release::Release;
 use weave_tests::systemd::Systemd;
 
 use super::reader::Machines;
 
 /// Name and place of a host.
-pub(crate) type Server = (&'static str, Place);
+pub(crate) type Server = (&'static str, HostPlacement);
 
-pub(crate) const TWO_HOSTS: [Server; 2] = [("host1", Place::Public), ("host2", Place::Public)];
-pub(crate) const THREE_HOSTS: [Server; 3] = [TWO_HOSTS[0], TWO_HOSTS[1], ("host3", Place::Public)];
-pub(crate) const LAPTOP: Server = ("laptop", Place::Public);
+pub(crate) const TWO_HOSTS: [Server; 2] = [
+    ("host1", HostPlacement::Public),
+    ("host2", HostPlacement::Public),
+];
+pub(crate) const THREE_HOSTS: [Server; 3] =
+    [TWO_HOSTS[0], TWO_HOSTS[1], ("host3", HostPlacement::Public)];
+pub(crate) const LAPTOP: Server = ("laptop", HostPlacement::Public);
 /// Address of the internet's name server and web server.
 pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 1, 1);
 const SCRIPTS: &str = "tests/tests/documents/scenes";
@@ -33,7 +38,7 @@ pub(crate) struct Surroundings {
     pub(crate) core: String,
     /// Content of `/etc/hosts`, with the public address of each host.
     pub(crate) hosts_file: String,
-    _web_server: Background,
+    _web_server: BackgroundProcess,
 }
 
 impl Surroundings {
@@ -74,12 +79,13 @@ impl Surroundings {
             name_server: NameServer::start(&internet.core(), OUTSIDE.into(), records)?,
             core: internet.core(),
             hosts_file: names.join("\n"),
-            _web_server: Background::start(&mut httpd)?,
+            _web_server: BackgroundProcess::start(&mut httpd)?,
         })
     }
 }
 
-/// Returns a script that runs `scenes/NAME.sh` in root's home, with the functions of `scenes/images.sh`.
+/// Returns a script that runs `scenes/NAME.sh` in root's home, with the functions of
+/// `scenes/images.sh`.
 pub(crate) fn script(name: &str) -> Result<String> {
     let mut script = String::from("cd /root\n");
     for name in ["images", name] {
@@ -174,7 +180,8 @@ impl<'a> Scene<'a> {
         in_parallel(&self.hosts, |(_, host)| host.sh(&script)).map(drop)
     }
 
-    /// Does what the tutorial does: installs weave, runs `init` on the first host, and `join` on the others.
+    /// Does what the tutorial does: installs weave, runs `init` on the first host, and `join` on
+    /// the others.
     pub(crate) fn create_cluster(&self) -> Result<()> {
         in_parallel(&self.hosts, |(_, host)| {
             host.sh("dpkg -i /root/weave_*.deb")

@@ -141,7 +141,8 @@ fn a_scope_limits_networks_names_labels_and_flows() {
         wait_answers(admin, "cart.shop.weave.local", &[&cart_address.to_string()])?;
         wait_answers(admin, "thief.bank.weave.local", &[])?;
 
-        // A host chooses its own nickname, which therefore gives it no right to that DNS name. The record was sent before that of `cart`, so the admin has it by now.
+        // A host chooses its own nickname, which therefore gives it no right to that DNS name. The
+        // record was sent before that of `cart`, so the admin has it by now.
         for name in ["h2", "h2.weave.local"] {
             let found = admin.weave(&["dns-lookup", name])?;
             ensure!(found.stdout.trim().is_empty(), "{found}");

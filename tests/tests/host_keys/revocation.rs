@@ -18,7 +18,8 @@ const ALL_CONFIRMED: &str = "All remaining hosts have confirmed";
 #[test]
 #[ignore = "needs root"]
 fn a_revoked_host_passes_no_packet_and_the_others_lose_none() {
-    // Unencrypted packets take the fast path on every kernel. The fast path keeps forwarding without a daemon.
+    // Unencrypted packets take the fast path on every kernel. The fast path keeps forwarding
+    // without a daemon.
     Plan::mesh(4).test("revoke", |lab: &Lab| {
         revoke(lab, &["--trusted-subnets", "0.0.0.0/0,::/0"])
     });
@@ -62,7 +63,8 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
         .container
         .spawn(&["ping", "-n", "-i", "0.02", &ends[1].ip.to_string()])?;
 
-    // One host is down, and its kernel goes on forwarding. The victim's daemon is dead, so it cannot comply.
+    // One host is down, and its kernel goes on forwarding. The victim's daemon is dead, so it
+    // cannot comply.
     late.kill_daemon()?;
     victim.kill_daemon()?;
     let printed = revoke_without_h3(admin, "h4")?;
@@ -330,7 +332,8 @@ fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
         wait_roles(member, "h1:admin h2:revoked h3:member")?;
         member.wait_connection_to(admin, &["established"])?;
 
-        // A member finds the others again without being told, and a token is never taken for a peer.
+        // A member finds the others again without being told, and a token is never taken for a
+        // peer.
         for host in [admin, member] {
             host.weave(&["stop"])?.ok()?;
         }

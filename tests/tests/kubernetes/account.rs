@@ -76,7 +76,8 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a line of `kubectl auth can-i --list` allows nothing but reading, and not that of Secrets.
+/// Returns whether a line of `kubectl auth can-i --list` allows nothing but reading, and not that
+/// of Secrets.
 fn is_harmless(line: &str) -> bool {
     let last_column = line.rsplit('[').next().unwrap_or_default();
     let mut verbs = last_column.trim_end_matches(']').split_whitespace();

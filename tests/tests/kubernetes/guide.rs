@@ -11,7 +11,8 @@ use weave_tests::kubernetes::{Cluster, contrib, programs};
 use crate::documents::page::Page;
 use crate::documents::reader::{Machines, follow};
 
-/// Administrator's workstation. It shares this machine's files, so the guide may write only below `~`.
+/// Administrator's workstation. It shares this machine's files, so the guide may write only below
+/// `~`.
 pub(super) struct Laptop<'a> {
     cluster: &'a Cluster<'a>,
     home: TempDir,

@@ -1,7 +1,7 @@
 //! Services and network policy with kube-proxy in IPVS mode.
 //!
-//! Few kernels of developers have IPVS, so this runs in an emulated machine. Each call of kubectl takes seconds there, which is
-//! why the test creates its objects together.
+//! Few kernels of developers have IPVS, so this runs in an emulated machine. Each call of kubectl
+//! takes seconds there, which is why the test creates its objects together.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,13 +19,13 @@ use super::{ATTEMPT, reach, step, with_proxy_mode};
 const API_SERVICE: &str = "10.96.0.1:443";
 
 /// Pod behind a Service with a fixed address and NodePort.
-struct Server {
+struct NodePortServer {
     pod: Pod,
     cluster_ip: SocketAddr,
     node_port: u16,
 }
 
-impl Server {
+impl NodePortServer {
     /// `number` selects the address and the port.
     fn new(pod: Pod, number: u8) -> Self {
         Self {
@@ -48,7 +48,8 @@ impl Server {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})
     }
 
-    /// Waits until the server answers TCP and UDP at `to`. Returns the source address that it has seen.
+    /// Waits until the server answers TCP and UDP at `to`. Returns the source address that it has
+    /// seen.
     fn reach_at(&self, from: &str, to: SocketAddr) -> Result<IpAddr> {
         eventually(&format!("UDP from {from} to {to}"), || {
             request_udp(from, to, 1, ATTEMPT)
@@ -58,11 +59,11 @@ impl Server {
 }
 
 /// Two servers on the second node, and a client on each node.
-struct Site<'a> {
+struct IpvsFixture<'a> {
     cluster: &'a Cluster<'a>,
-    web: Server,
+    web: NodePortServer,
     /// Has `externalTrafficPolicy: Local`.
-    db: Server,
+    db: NodePortServer,
     clients: [Pod; 2],
     nodes: [IpAddr; 2],
 }
@@ -71,7 +72,7 @@ struct Site<'a> {
 #[ignore = "needs root, Kubernetes, IPVS"]
 fn services_and_policies_work_with_ipvs() {
     with_proxy_mode("ipvs", 2, ProxyMode::Ipvs, |cluster| {
-        let site = step("install weave", || Site::new(cluster))?;
+        let site = step("install weave", || IpvsFixture::new(cluster))?;
 
         step("ClusterIP", || site.check_cluster_ip())?;
         step("NodePort", || site.check_node_ports())?;
@@ -87,7 +88,7 @@ fn services_and_policies_work_with_ipvs() {
     });
 }
 
-impl<'a> Site<'a> {
+impl<'a> IpvsFixture<'a> {
     fn new(cluster: &'a Cluster<'a>) -> Result<Self> {
         for host in cluster.lab().hosts() {
             // IPVS receives its packets as a server would, so the firewall has to accept them.
@@ -102,8 +103,8 @@ impl<'a> Site<'a> {
         web.serve()?;
         db.serve()?;
 
-        let web = Server::new(web, 80);
-        let db = Server::new(db, 81);
+        let web = NodePortServer::new(web, 80);
+        let db = NodePortServer::new(db, 81);
         cluster.apply(&[web.service("Cluster"), db.service("Local")])?;
 
         let lab = cluster.lab();
@@ -160,7 +161,8 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Lets the clients connect only to `web`, and nothing connect to them. No node may be a destination.
+    /// Lets the clients connect only to `web`, and nothing connect to them. No node may be a
+    /// destination.
     fn check_egress(&self) -> Result<()> {
         let mut spec = select_clients();
         spec["policyTypes"] = json!(["Ingress", "Egress"]);

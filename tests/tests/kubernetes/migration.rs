@@ -1,4 +1,5 @@
-//! Rolling back a migration from Weave Net. [`super::traffic`] and [`super::policy`] test the migration itself.
+//! Rolling back a migration from Weave Net. [`super::traffic`] and [`super::policy`] test the
+//! migration itself.
 
 use std::fs;
 use std::thread;
@@ -55,7 +56,8 @@ fn one_node_of_kops_moves_and_goes_back_after_a_crash() {
     });
 }
 
-/// Checks that `node` runs weave without Weave Net's rules, and that the rest is as Weave Net has left it.
+/// Checks that `node` runs weave without Weave Net's rules, and that the rest is as Weave Net has
+/// left it.
 fn check_moved(cluster: &Cluster, node: &Host) -> Result<()> {
     for host in cluster.lab().hosts() {
         let rules = host.sh("iptables-save; ipset list -name")?;
@@ -143,14 +145,16 @@ fn break_daemon(cluster: &Cluster, node: &Host) -> Result<()> {
     })
 }
 
-/// Does what Weave Net does once its pod runs on `node`, and checks at each step what weave has done for it.
+/// Does what Weave Net does once its pod runs on `node`, and checks at each step what weave has
+/// done for it.
 fn play_weave_net(cluster: &Cluster, node: &Host, new_pod: &Pod) -> Result<()> {
     eventually("the data for Weave Net", || {
         ensure!(has_ring(node)?, "there is only the placeholder");
         Ok(())
     })?;
 
-    // A port's name contains the beginning of the ID under which Weave Net will release the pod's address.
+    // A port's name contains the beginning of the ID under which Weave Net will release the pod's
+    // address.
     let port = node.sh(&format!(
         "ip -oneline link | grep 'alias weave .* {}$' | grep -o 'vethwepl[^@]*'",
         new_pod.ip

@@ -1,4 +1,5 @@
-//! Network policy for pods that connect through the ports of nodes, and through the external addresses of a Service.
+//! Network policy for pods that connect through the ports of nodes, and through the external
+//! addresses of a Service.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
@@ -19,18 +20,20 @@ const NODE_PORT: u16 = 30001;
 const UNKNOWN_PORT: u16 = 30002;
 const EXTERNAL: &str = "198.51.100.7";
 
-/// Address that leads to the server, with the number of the node that translates it; `None` if each does.
+/// Address that leads to the server, with the number of the node that translates it; `None` if each
+/// does.
 type Way = (SocketAddr, Option<usize>);
 
 /// A server on the second node, a client on each node, and all ways between them.
-struct Site<'a> {
+struct NodePortFixture<'a> {
     cluster: &'a Cluster<'a>,
     clients: &'a [Pod],
     ways: Vec<Way>,
 }
 
-impl Site<'_> {
-    /// Waits until the wire, `policy check` and `ping` give the expected verdict for each client's node and each way.
+impl NodePortFixture<'_> {
+    /// Waits until the wire, `policy check` and `ping` give the expected verdict for each client's
+    /// node and each way.
     fn expect(&self, is_allowed: impl Fn(usize, Way) -> bool + Sync) -> Result<()> {
         std::thread::scope(|scope| {
             let is_allowed = &is_allowed;
@@ -125,10 +128,11 @@ fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
     Ok(ways)
 }
 
-/// `web` runs on the second node with [`HOST_PORT`], and the clients `c1` to `c3` on the node of their number.
+/// `web` runs on the second node with [`HOST_PORT`], and the clients `c1` to `c3` on the node of
+/// their number.
 pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     cluster.apply_file(&contrib("cluster-network-policy.yaml"))?;
-    let site = Site {
+    let site = NodePortFixture {
         cluster,
         clients,
         ways: ways(cluster)?,

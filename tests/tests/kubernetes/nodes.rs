@@ -147,7 +147,8 @@ fn remove(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until exactly these nodes are in the peer list, and share one ring in which no other peer owns addresses.
+/// Waits until exactly these nodes are in the peer list, and share one ring in which no other peer
+/// owns addresses.
 fn wait_one_ring(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
     let names: BTreeSet<String> = hosts.iter().map(|host| host.name()).collect();
     eventually(&format!("one ring of {names:?}"), || {
@@ -173,7 +174,8 @@ fn wait_one_ring(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
         }
         ensure!(rings.len() == 1, "{rings:?}");
 
-        // The peer list must be weave's only annotation. Any other would be a leftover lock for the removal of a peer.
+        // The peer list must be weave's only annotation. Any other would be a leftover lock for the
+        // removal of a peer.
         let list =
             cluster.get("--namespace=kube-system configmap/weave-net")?["metadata"]["annotations"]
                 .to_string();

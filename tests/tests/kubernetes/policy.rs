@@ -19,19 +19,20 @@ pub const SILENCE: Duration = Duration::from_millis(300);
 pub const KUBELET: u16 = 10250;
 
 /// Pod that answers at its own address and at that of a Service.
-struct Server {
+struct ServiceBackend {
     pod: Pod,
     addresses: [SocketAddr; 2],
 }
 
-impl Server {
+impl ServiceBackend {
     fn start(cluster: &Cluster, pod: Pod) -> Result<Self> {
         pod.serve()?;
         let addresses = [pod.address(), service(cluster, &pod.name, json!({}))?];
         Ok(Self { pod, addresses })
     }
 
-    /// Waits until TCP and UDP of the clients in `blocked` get no answer, and those in `allowed` do.
+    /// Waits until TCP and UDP of the clients in `blocked` get no answer, and those in `allowed`
+    /// do.
     fn expect(&self, allowed: &[&Pod], blocked: &[&Pod]) -> Result<()> {
         for to in self.addresses {
             for client in blocked {
@@ -156,7 +157,10 @@ fn pod_specs() -> [Value; 4] {
 
 /// Runs all checks with the pods of [`pod_specs`].
 fn check_policies(cluster: &Cluster, [web, db, near, far]: [Pod; 4]) -> Result<()> {
-    let (web, db) = (Server::start(cluster, web)?, Server::start(cluster, db)?);
+    let (web, db) = (
+        ServiceBackend::start(cluster, web)?,
+        ServiceBackend::start(cluster, db)?,
+    );
     step("all is open without a policy", || {
         db.expect(&[&near, &far], &[])?;
         web.expect(&[&near, &far], &[])

@@ -47,7 +47,8 @@ pub(super) fn wait_password(cluster: &Cluster, password: &str) -> Result<()> {
     cluster.wait_network()
 }
 
-/// Changes the DaemonSet, waits until the first node has `symptom` and the others are untouched, and undoes the change.
+/// Changes the DaemonSet, waits until the first node has `symptom` and the others are untouched,
+/// and undoes the change.
 fn check_stops(cluster: &Cluster, variable: &str, symptom: impl Fn() -> Result<()>) -> Result<()> {
     weave(
         cluster,

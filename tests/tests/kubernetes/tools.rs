@@ -57,7 +57,8 @@ impl<'a> Workstation<'a> {
         })
     }
 
-    /// Checks that the role gives no access to weave's own pods, or to an API route that changes anything.
+    /// Checks that the role gives no access to weave's own pods, or to an API route that changes
+    /// anything.
     pub(super) fn check_only_reads(&self) -> Result<()> {
         self.expect("kubectl weave ls", "weave-reader-0")?;
         self.expect("kubectl weave map --json", "flows")?;
@@ -138,8 +139,8 @@ impl<'a> Workstation<'a> {
             .map(drop)
     }
 
-    /// Lets new pods use the API server, the Service of `web` and ports of a node, but not `db`, and enforces the
-    /// suggestion. `resident` runs on the API server's node.
+    /// Lets new pods use the API server, the Service of `web` and ports of a node, but not `db`,
+    /// and enforces the suggestion. `resident` runs on the API server's node.
     pub(super) fn check_suggestion(&self, web: &Pod, db: &Pod) -> Result<()> {
         let mut shop = pod_spec("shop", "h2");
         shop["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();

@@ -127,7 +127,8 @@ fn check_fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> 
     Ok(())
 }
 
-/// Checks that pods and nodes reach the Service at `address`, and that the server sees the pods' own addresses.
+/// Checks that pods and nodes reach the Service at `address`, and that the server sees the pods'
+/// own addresses.
 fn check_cluster_ip(
     cluster: &Cluster,
     address: SocketAddr,
@@ -186,7 +187,8 @@ fn wait_refused<T>(what: &str, attempt: impl Fn() -> Result<T>) -> Result<()> {
     })
 }
 
-/// Checks that pods and an outside client reach the NodePort on every node, and the hostPort on the server's node.
+/// Checks that pods and an outside client reach the NodePort on every node, and the hostPort on the
+/// server's node.
 fn check_node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     let (lab, outside) = (cluster.lab(), cluster.lab().underlay());
     let port: u16 = cluster
@@ -249,7 +251,8 @@ fn daemon_pids(cluster: &Cluster) -> BTreeSet<i32> {
         .collect()
 }
 
-/// Replaces all daemons while each client exchanges datagrams with the pod and its Service. None may be lost.
+/// Replaces all daemons while each client exchanges datagrams with the pod and its Service. None
+/// may be lost.
 fn check_update(
     cluster: &Cluster,
     address: SocketAddr,
@@ -281,7 +284,8 @@ fn count_ports(host: &Host) -> Result<usize> {
     Ok(links.matches("vethwepl").count())
 }
 
-/// Waits until the node has one interface and one address for each pod, plus the address of its bridge.
+/// Waits until the node has one interface and one address for each pod, plus the address of its
+/// bridge.
 fn wait_pod_count(host: &Host, count: usize) -> Result<()> {
     eventually(
         &format!("the addresses and interfaces of {count} pods"),
@@ -296,7 +300,8 @@ fn wait_pod_count(host: &Host, count: usize) -> Result<()> {
     )
 }
 
-/// Kills a daemon as soon as the first of several pods has its interface. All pods must start, and nothing may leak.
+/// Kills a daemon as soon as the first of several pods has its interface. All pods must start, and
+/// nothing may leak.
 fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
     let host = cluster.lab().host(3)?;
 

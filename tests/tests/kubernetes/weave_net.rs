@@ -1,8 +1,9 @@
 //! A cluster that runs Weave Net, as a starting state for other tests.
 //!
-//! Weave Net's programs are not available to tests. So each node gets what Weave Net 2.8.1 had left on three nodes with the same
-//! pods and policies: its data file, its iptables rules and ipsets, and its CNI configuration (`weave_net/recorded`). Its pod
-//! only sleeps, and a script attaches the recorded pods. No traffic passes between two nodes until both run weave.
+//! Weave Net's programs are not available to tests. So each node gets what Weave Net 2.8.1 had left
+//! on three nodes with the same pods and policies: its data file, its iptables rules and ipsets,
+//! and its CNI configuration (`weave_net/recorded`). Its pod only sleeps, and a script attaches the
+//! recorded pods. No traffic passes between two nodes until both run weave.
 
 pub mod sentinels;
 
@@ -68,7 +69,8 @@ struct RecordedPod {
     container: String,
 }
 
-/// Starts these pods under Weave Net, and follows the guide until all nodes run weave. Only the recorded pods can be started.
+/// Starts these pods under Weave Net, and follows the guide until all nodes run weave. Only the
+/// recorded pods can be started.
 pub fn migrate_with_pods<const N: usize>(
     cluster: &Cluster,
     specs: [Value; N],
@@ -84,7 +86,8 @@ pub fn migrate_with_pods<const N: usize>(
         sentinels.check_allowed()
     })?;
 
-    // The guide ends with this advice. Without a password, a node doesn't run `weave ping` for another.
+    // The guide ends with this advice. Without a password, a node doesn't run `weave ping` for
+    // another.
     step("set a password", || {
         set_password(cluster, PASSWORD)?;
         wait_password(cluster, PASSWORD)
@@ -187,7 +190,8 @@ fn install_plugin(host: &Host, node: &RecordedNode) -> Result<()> {
     Ok(())
 }
 
-/// Installs the node's data file, with the IDs of the pods that run now in the place of the recorded ones.
+/// Installs the node's data file, with the IDs of the pods that run now in the place of the
+/// recorded ones.
 fn install_data(host: &Host, node: &RecordedNode) -> Result<()> {
     let mut file = fs::read(recorded(&format!("{}.db", host.name())))?;
 
@@ -208,7 +212,8 @@ fn install_data(host: &Host, node: &RecordedNode) -> Result<()> {
     )?)
 }
 
-/// Returns objects like those of Weave Net. Its pod is ready while its node has the file `/var/lib/weave/ready`.
+/// Returns objects like those of Weave Net. Its pod is ready while its node has the file
+/// `/var/lib/weave/ready`.
 fn manifest(installer: Installer, peers: &str) -> Vec<Value> {
     let metadata = json!({"name": "weave-net", "namespace": "kube-system"});
     let mut labels = json!({"name": "weave-net"});

@@ -9,7 +9,7 @@ use weave_tests::endpoints::{port_at, route_to_containers};
 use weave_tests::engine::directory;
 use weave_tests::lab::{Host, Plan, Underlay};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::proxied::World;
+use weave_tests::proxied::ProxiedEngine;
 use weave_tests::runtime::{Runtime, config};
 
 const WITH_POOL: &str = "--ipalloc-default-subnet=10.32.0.0/13";
@@ -204,7 +204,7 @@ fn check_cni(host: &Host) -> Result<()> {
 fn only_the_user_puts_a_docker_container_on_a_named_network() {
     Plan::members(1).test("net-proxy", |lab| {
         let host = lab.host(1)?;
-        let world = World::start(host)?;
+        let world = ProxiedEngine::start(host)?;
         world.launch(&[])?;
         create(host, "shop", "10.40.0.0/24")?;
         world.run_detached("web", &["--env=WEAVE_CIDR=network:shop"])?;

@@ -1,6 +1,7 @@
 //! Compares a named network with an ordinary bridge on the same engine (control.md 4.12).
 //!
-//! Each observation is a text in which the addresses and IDs are replaced by their roles, so both networks must give the same.
+//! Each observation is a text in which the addresses and IDs are replaced by their roles, so both
+//! networks must give the same.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -21,7 +22,7 @@ const LOCAL_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const SITE_GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 
 /// Docker network under test, with the containers `NAME-web` and `NAME-peer`.
-struct Subject<'a> {
+struct NetworkUnderTest<'a> {
     engine: &'a Engine<'a>,
     outside: &'a Host,
     name: &'static str,
@@ -29,8 +30,8 @@ struct Subject<'a> {
     published: u16,
 }
 
-/// Running container of a [`Subject`].
-struct Member {
+/// Running container of a [`NetworkUnderTest`].
+struct ObservedContainer {
     name: String,
     netns: String,
     address: Ipv4Addr,
@@ -40,8 +41,8 @@ struct Member {
     _server: Server,
 }
 
-impl Subject<'_> {
-    fn run(&self, role: &str, options: &str) -> Result<Member> {
+impl NetworkUnderTest<'_> {
+    fn run(&self, role: &str, options: &str) -> Result<ObservedContainer> {
         let network = self.name;
         self.engine.sh(&format!(
             "docker run -d --name {network}-{role} --hostname {role} --net {network} --stop-signal KILL {options} box sleep 9999"
@@ -50,7 +51,7 @@ impl Subject<'_> {
         self.find(role)
     }
 
-    fn find(&self, role: &str) -> Result<Member> {
+    fn find(&self, role: &str) -> Result<ObservedContainer> {
         let name = format!("{}-{role}", self.name);
         let printed = self.engine.sh(&format!(
             "docker inspect --format '{{{{json .NetworkSettings}}}}' {name}"
@@ -60,7 +61,7 @@ impl Subject<'_> {
         let endpoint = &details["Networks"][self.name];
         let netns = self.engine.netns_of(&name)?;
 
-        Ok(Member {
+        Ok(ObservedContainer {
             address: endpoint["IPAddress"]
                 .as_str()
                 .context("no address")?
@@ -100,7 +101,7 @@ impl Subject<'_> {
     }
 
     /// Returns what a container sees of itself, and what Docker says about it.
-    fn describe(&self, member: &Member) -> Result<Vec<String>> {
+    fn describe(&self, member: &ObservedContainer) -> Result<Vec<String>> {
         let name = &member.name;
         let script = format!(
             "docker exec {name} sh -c 'ip -4 -o address | busybox cut -d\" \" -f2-7; ip route; busybox cat /etc/hosts'; docker port {name}"
@@ -133,8 +134,9 @@ impl Subject<'_> {
         Ok(lines.iter().map(|line| with_roles(line, &roles)).collect())
     }
 
-    /// Returns the address that each server sees, for the ways between a container, its host and the outside.
-    fn clients_of(&self, web: &Member, peer: &Member) -> Result<Vec<String>> {
+    /// Returns the address that each server sees, for the ways between a container, its host and
+    /// the outside.
+    fn clients_of(&self, web: &ObservedContainer, peer: &ObservedContainer) -> Result<Vec<String>> {
         let host = self.engine.host();
         let gateway = web.gateway.context("no gateway")?;
         let direct = SocketAddr::from((web.address, PORT));
@@ -178,7 +180,7 @@ impl Subject<'_> {
         Ok(facts)
     }
 
-    fn check_host_firewall(&self, web: &Member) -> Result<()> {
+    fn check_host_firewall(&self, web: &ObservedContainer) -> Result<()> {
         let outside = SocketAddr::from((self.outside.ipv4()?, PORT));
         let address = web.address;
 
@@ -197,7 +199,7 @@ impl Subject<'_> {
     }
 
     /// VPN clients accept only what arrives at `eth0` for the address that they find there.
-    fn check_own_firewall(&self, web: &Member) -> Result<()> {
+    fn check_own_firewall(&self, web: &ObservedContainer) -> Result<()> {
         let script = format!(
             "iptables -A INPUT -i eth0 -d {} -j ACCEPT; iptables -P INPUT DROP",
             web.address
@@ -213,8 +215,9 @@ impl Subject<'_> {
         .map(drop)
     }
 
-    /// A client that keeps its source port has an entry in the host's connection table, which Docker has to remove.
-    fn check_udp_after_restart(&self, web: Member) -> Result<()> {
+    /// A client that keeps its source port has an entry in the host's connection table, which
+    /// Docker has to remove.
+    fn check_udp_after_restart(&self, web: ObservedContainer) -> Result<()> {
         let client = Client::reach(
             self.outside.netns(),
             Protocol::Udp,
@@ -265,8 +268,9 @@ fn with_roles(line: &str, roles: &[(String, &str)]) -> String {
         .join(" ")
 }
 
-/// Checks that a socket without options for its interface reaches a neighbour by broadcast and by multicast.
-fn check_discovery(listener: &Member, sender: &Member) -> Result<()> {
+/// Checks that a socket without options for its interface reaches a neighbour by broadcast and by
+/// multicast.
+fn check_discovery(listener: &ObservedContainer, sender: &ObservedContainer) -> Result<()> {
     let receiving = netns::inside(&listener.netns, || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, DISCOVERY_PORT))?;
         socket.join_multicast_v4(&LOCAL_GROUP, &Ipv4Addr::UNSPECIFIED)?;
@@ -311,7 +315,7 @@ fn compare(name: &str, engine_options: &[&str], weave_options: &[&str]) {
 
         let mut observed = Vec::new();
         for (name, published) in [("plain", 8081), ("shop", 8082)] {
-            let subject = Subject {
+            let subject = NetworkUnderTest {
                 engine: &engine,
                 outside,
                 name,
@@ -319,7 +323,8 @@ fn compare(name: &str, engine_options: &[&str], weave_options: &[&str]) {
             };
             let mut facts = subject.observe().context(name)?;
 
-            // Without its proxy, Docker lets the server see a neighbour's own address, and weave that of the gateway.
+            // Without its proxy, Docker lets the server see a neighbour's own address, and weave
+            // that of the gateway.
             facts.retain(|fact| engine_options.is_empty() || !fact.starts_with("hairpin"));
             observed.push(facts.join("\n"));
         }
@@ -353,8 +358,8 @@ fn a_named_network_behaves_as_a_bridge_without_the_fast_path() {
 }
 
 /// Starts the container `NAME-web` on a network, with a server that is published at `port`.
-fn publish<'a>(engine: &'a Engine<'a>, name: &'static str, port: u16) -> Result<Member> {
-    let subject = Subject {
+fn publish<'a>(engine: &'a Engine<'a>, name: &'static str, port: u16) -> Result<ObservedContainer> {
+    let subject = NetworkUnderTest {
         engine,
         outside: engine.host(),
         name,

@@ -9,7 +9,8 @@ use weave_tests::process::{LIMIT, wait_for};
 use weave_types::address::{Cidr, Range};
 use weave_types::ipv6_range::{DEFAULT_PREFIX, Ipv6Range};
 
-/// Waits until a command prints all these texts, whatever its exit status. Columns are separated by one space.
+/// Waits until a command prints all these texts, whatever its exit status. Columns are separated by
+/// one space.
 fn wait_text(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
     wait_for(line, 2 * LIMIT, || {
         let output = host.weave(&line.split(' ').collect::<Vec<_>>())?;
@@ -31,7 +32,8 @@ fn create(host: &Host, name: &str) -> Result<Cidr> {
         .parse()?)
 }
 
-/// Attaches a new container of the service `name`, and returns it with its address on the last network.
+/// Attaches a new container of the service `name`, and returns it with its address on the last
+/// network.
 fn attach(host: &Host, name: &str, networks: &[&str]) -> Result<(Container, Ipv4Addr)> {
     let container = host.container(name)?;
     let label = format!("--label=app={name}");
@@ -87,7 +89,8 @@ fn create_everywhere_at_once(lab: &Lab) -> Result<Cidr> {
     Ok(subnet)
 }
 
-/// Moves the container that doctor names to the older network `twice`, which two hosts have created during a partition.
+/// Moves the container that doctor names to the older network `twice`, which two hosts have created
+/// during a partition.
 fn repair(mut sides: [(&Host, &(Container, Ipv4Addr)); 2]) -> Result<()> {
     let [(first, _), _] = sides;
     wait_text(first, "doctor --json", &["network-superseded"])?;

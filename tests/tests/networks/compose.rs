@@ -1,4 +1,5 @@
-//! `weave compose setup` with a project that has run before, and what `doctor` says without it (docs/reference/compose.md).
+//! `weave compose setup` with a project that has run before, and what `doctor` says without it
+//! (docs/reference/compose.md).
 
 use anyhow::{Result, ensure};
 use weave_tests::compose::{create_cluster, in_project, start_engines, write_file};
@@ -90,7 +91,8 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
             &["docker compose -p shop down"],
         )?;
 
-        // The choice and the user's override file both stay, and no command starts a second database.
+        // The choice and the user's override file both stay, and no command starts a second
+        // database.
         let script =
             "docker compose down; weave-ctl compose setup --new-volumes db web; weave-ctl compose setup";
         expect(second, script, &["a line in .env"])?;
@@ -242,7 +244,8 @@ fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
         let script = "echo TIME=7 >.env; touch other.env; docker compose --env-file other.env config";
         expect(second, script, &["1000"])?;
 
-        // `setup` refuses edits that would leave a service without a host, or start a second database.
+        // `setup` refuses edits that would leave a service without a host, or start a second
+        // database.
         let edited = PLACED.replace("services:\n", "services:\n  cache: *box\n");
         write_file(second, "shop", "compose.yaml", &edited)?;
         expect(second, "! weave-ctl compose setup", &["No host would run cache"])?;

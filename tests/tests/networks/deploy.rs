@@ -1,6 +1,8 @@
-//! `weave compose up` and its companions, from a machine without Docker (docs/reference/compose.md).
+//! `weave compose up` and its companions, from a machine without Docker
+//! (docs/reference/compose.md).
 //!
-//! A script stands in for `ssh`. It enters a host's namespaces, and can cut the connection after any request.
+//! A script stands in for `ssh`. It enters a host's namespaces, and can cut the connection after
+//! any request.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -51,12 +53,12 @@ exit 255
 "#;
 
 /// Machine with a Git checkout of the project.
-struct Laptop<'a> {
+struct DeployWorkstation<'a> {
     host: &'a Host,
     directory: PathBuf,
 }
 
-impl<'a> Laptop<'a> {
+impl<'a> DeployWorkstation<'a> {
     fn new(host: &'a Host, engines: &[Engine<'_>]) -> Result<Self> {
         let laptop = Self {
             host,
@@ -134,7 +136,7 @@ fn one_command_deploys_and_updates_a_project_on_all_its_hosts() {
     Plan::mesh(3).test("deploy", |lab| {
         let engines = start_engines(&lab.hosts()[..2])?;
         create_cluster(lab.host(3)?, &engines)?;
-        let laptop = Laptop::new(lab.host(3)?, &engines)?;
+        let laptop = DeployWorkstation::new(lab.host(3)?, &engines)?;
 
         // Secrets are the hosts' own.
         laptop.expect(

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use anyhow::{Context, Result, ensure};
 use weave_tests::engine::{Engine, matching_client};
 use weave_tests::lab::{Container, Host, Plan};
-use weave_tests::packets::{self, Sender, TAG};
+use weave_tests::packets::{self, FrameSender, TAG};
 use weave_tests::process::{LIMIT, wait_for};
 
 const POOL: &str = "--ipalloc-default-subnet=10.32.0.0/13";
@@ -18,14 +18,14 @@ const ARP: u16 = 0x0806;
 const NOT_IP: u16 = 0x88b5;
 
 /// Container that may send from any address, and captures all that it gets.
-struct Member {
+struct CapturingContainer {
     network: &'static str,
     container: Container,
     address: Ipv4Addr,
-    socket: Sender,
+    socket: FrameSender,
 }
 
-impl Member {
+impl CapturingContainer {
     fn attach(host: &Host, name: &str, network: &'static str) -> Result<Self> {
         let container = host.container(name)?;
         let mut options = vec!["--allow-source", "any"];
@@ -36,7 +36,7 @@ impl Member {
             .attach(&container, &options)?
             .pop()
             .context("no address")?;
-        let socket = Sender::open(container.netns(), "ethwe")?;
+        let socket = FrameSender::open(container.netns(), "ethwe")?;
 
         Ok(Self {
             network,
@@ -99,7 +99,7 @@ impl Member {
     }
 }
 
-fn check(all: &[Member], phase: &str) -> Result<()> {
+fn check(all: &[CapturingContainer], phase: &str) -> Result<()> {
     for from in all {
         for to in all.iter().filter(|to| to.address != from.address) {
             if from.network == to.network {
@@ -140,7 +140,7 @@ fn raw_frames_stay_in_their_network() {
         let mut all = Vec::new();
         for host in lab.hosts() {
             for network in [DEFAULT, "shop", "vault"] {
-                all.push(Member::attach(host, network, network)?);
+                all.push(CapturingContainer::attach(host, network, network)?);
             }
         }
         check(&all, "on the fast path")?;
@@ -151,7 +151,7 @@ fn raw_frames_stay_in_their_network() {
         second.launch(&[POOL, "--no-fastdp", &first.address().to_string()])?;
         first.wait_connection_to(second, &["established", "sleeve"])?;
         second.wait_connection_to(first, &["established", "sleeve"])?;
-        all.push(Member::attach(second, "late", "shop")?);
+        all.push(CapturingContainer::attach(second, "late", "shop")?);
         check(&all, "with --no-fastdp")?;
 
         first.kill_daemon()?;

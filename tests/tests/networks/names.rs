@@ -7,7 +7,8 @@ use weave_tests::engine::Engine;
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// Options of a replica that is healthy while it has the file `/ok`. As the first process, `sleep` ignores its stop signal.
+/// Options of a replica that is healthy while it has the file `/ok`. As the first process, `sleep`
+/// ignores its stop signal.
 const REPLICA: &str = "--network-alias Api --network-alias api.example.com --stop-signal QUIT --stop-timeout 0 --health-cmd 'test -e /ok' --health-interval 1s --health-retries 1";
 
 /// Starts a container, and returns its address.
@@ -85,7 +86,8 @@ fn names_follow_networks_and_health() {
         let reverse = first.docker(&["exec", "client", "busybox", "nslookup", &far])?;
         ensure!(reverse.stdout.contains("far.back"), "{reverse}");
 
-        // A member needs no grant for a name with dots, but the name is only for the network, and opens no sandbox.
+        // A member needs no grant for a name with dots, but the name is only for the network, and
+        // opens no sandbox.
         wait_answer(&first, "api.example.com.", &[&near, &far])?;
         let of_host = first
             .weave(&["dns-lookup", "api.example.com.back.weave.local"])?

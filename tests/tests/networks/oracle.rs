@@ -1,5 +1,5 @@
-//! Docker as the specification: random Compose projects run on one engine with bridges, and spread over the members of a cluster.
-//! Each container must resolve and reach the same in both.
+//! Docker as the specification: random Compose projects run on one engine with bridges, and spread
+//! over the members of a cluster. Each container must resolve and reach the same in both.
 
 mod dns;
 mod matrix;
@@ -18,14 +18,14 @@ use weave_tests::lab::{Host, Plan, Underlay, netns};
 use weave_tests::process::{Fatal, wait_for};
 use weave_tests::weave_net::migrate_cluster;
 
-use matrix::{Deployment, Fact, OUTSIDE_PORT};
-use scenario::{HOSTS, PREFIX, Project, Scenario};
+use matrix::{Deployment, OUTSIDE_PORT, ObservedFact};
+use scenario::{GeneratedProject, HOSTS, PREFIX, Scenario};
 
 /// Selects other seeds: numbers and ranges, such as `7,20-29`.
 const SEEDS_VARIABLE: &str = "WEAVE_COMPOSE_SEEDS";
 const DEFAULT_SEEDS: &str = "1-3";
-/// Seeds that run at the same time and share the restarts. Each has up to seven networks, and Docker's default address
-/// pools have room for 29 bridges here.
+/// Seeds that run at the same time and share the restarts. Each has up to seven networks, and
+/// Docker's default address pools have room for 29 bridges here.
 const BATCH: usize = 4;
 /// Time that probes get for an answer. It doubles with each repetition, as the machine may be busy.
 const FIRST_WINDOW: Duration = Duration::from_millis(400);
@@ -44,7 +44,8 @@ fn seeds() -> Result<BTreeSet<u64>> {
     Ok(seeds)
 }
 
-/// Starts a TCP server on `outside`, and a DNS server that becomes the upstream server of all engines' hosts.
+/// Starts a TCP server on `outside`, and a DNS server that becomes the upstream server of all
+/// engines' hosts.
 fn serve_outside(outside: &Host, engines: &[Engine<'_>]) -> Result<()> {
     let address = outside.ipv4()?;
     let listener = netns::inside(outside.netns(), || {
@@ -67,7 +68,7 @@ fn serve_outside(outside: &Host, engines: &[Engine<'_>]) -> Result<()> {
     Ok(())
 }
 
-fn copy(engine: &Engine<'_>, project: &Project) -> Result<()> {
+fn copy(engine: &Engine<'_>, project: &GeneratedProject) -> Result<()> {
     for (name, text) in project.files() {
         write_file(engine, &project.name, name, &text)?;
     }
@@ -122,8 +123,9 @@ fn remove_projects(engine: &Engine<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the lookups that were answered with a container of another project, or those answered within the client's own.
-fn lookups(facts: &BTreeSet<Fact>, is_foreign: bool) -> BTreeSet<String> {
+/// Returns the lookups that were answered with a container of another project, or those answered
+/// within the client's own.
+fn lookups(facts: &BTreeSet<ObservedFact>, is_foreign: bool) -> BTreeSet<String> {
     facts
         .iter()
         .filter_map(|fact| fact.answer.as_ref())
@@ -132,9 +134,10 @@ fn lookups(facts: &BTreeSet<Fact>, is_foreign: bool) -> BTreeSet<String> {
         .collect()
 }
 
-/// Removes the lookups in which weave differs on purpose: where the bridges answer with another project's container, and weave has
-/// preferred the client's own project. `measured` has the facts of the bridges, and then those of weave.
-fn ignore_preferred_names(measured: &mut [BTreeSet<Fact>]) {
+/// Removes the lookups in which weave differs on purpose: where the bridges answer with another
+/// project's container, and weave has preferred the client's own project. `measured` has the facts
+/// of the bridges, and then those of weave.
+fn ignore_preferred_names(measured: &mut [BTreeSet<ObservedFact>]) {
     let only_own_on_weave = &lookups(&measured[1], false) - &lookups(&measured[1], true);
     let preferred = &lookups(&measured[0], true) & &only_own_on_weave;
 
@@ -147,7 +150,8 @@ fn ignore_preferred_names(measured: &mut [BTreeSet<Fact>]) {
     }
 }
 
-/// Waits until both deployments agree. Names may take a moment to spread, but a leak between networks fails at once.
+/// Waits until both deployments agree. Names may take a moment to spread, but a leak between
+/// networks fails at once.
 fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario) -> Result<()> {
     let mut next_window = FIRST_WINDOW;
     wait_for(

@@ -43,7 +43,8 @@ fn address(engine: &Engine, container: &str, network: &str) -> Result<String> {
         .to_owned())
 }
 
-/// Checks that a container reaches its host on `docker_gwbridge` only with the address that Docker has given it.
+/// Checks that a container reaches its host on `docker_gwbridge` only with the address that Docker
+/// has given it.
 fn check_gwbridge(engine: &Engine) -> Result<()> {
     engine.run_with(
         "box",

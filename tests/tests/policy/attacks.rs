@@ -1,5 +1,5 @@
-//! Attempts of containers to get around their egress rules, or to harm their neighbours. They need no more than the
-//! capability NET_RAW, which Docker grants by default.
+//! Attempts of containers to get around their egress rules, or to harm their neighbours. They need
+//! no more than the capability NET_RAW, which Docker grants by default.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
 use weave_tests::lab::{Options, Plan, netns};
-use weave_tests::packets::{self, Sender};
+use weave_tests::packets::{self, FrameSender};
 use weave_tests::policy::{self, App, apply, check_dropped, deny_egress, network_policy};
 use weave_tests::process::{LIMIT, wait_for};
 
@@ -21,7 +21,8 @@ fn no_egress(app: &str) -> Value {
 /// Sends a UDP packet from a container to any pair of MAC and IP address.
 fn send_frame(app: &App, mac: [u8; 6], to: Ipv4Addr, port: u16) -> Result<()> {
     let packet = packets::udp(app.ipv4()?, to, port, "x");
-    Sender::open(app.container.netns(), "ethwe")?.send(mac, &packets::tagged(&[], IPV4, &packet))
+    FrameSender::open(app.container.netns(), "ethwe")?
+        .send(mac, &packets::tagged(&[], IPV4, &packet))
 }
 
 /// Returns a UDP socket that receives at all addresses of a namespace.
@@ -29,7 +30,8 @@ fn receiver(namespace: &str, port: u16) -> Result<UdpSocket> {
     netns::inside(namespace, || Ok(UdpSocket::bind(("0.0.0.0", port))?))
 }
 
-/// Sends until a packet arrives, and leaves the socket at `port` closed, so that no late packet can be mistaken.
+/// Sends until a packet arrives, and leaves the socket at `port` closed, so that no late packet can
+/// be mistaken.
 fn check_arrives(namespace: &str, port: u16, send: impl Fn() -> Result<()>) -> Result<()> {
     let socket = receiver(namespace, port)?;
     socket.set_read_timeout(Some(LIMIT / 100))?;
@@ -46,7 +48,8 @@ fn a_forged_socket_does_not_make_a_packet_a_reply() {
         let [evil, _, server] = App::launch_trio(lab)?;
         apply(lab.host(1)?, &[no_egress("client")])?;
 
-        // The container connects to itself from the server's address, as it could with a SYN from a raw socket.
+        // The container connects to itself from the server's address, as it could with a SYN from a
+        // raw socket.
         let route = |action| {
             evil.container
                 .exec(&[
@@ -244,7 +247,8 @@ fn udp_conversations_end_when_a_policy_forbids_them() {
         )?;
 
         for (near, far) in &conversations {
-            // Between two high ports, only the first seconds could tell a keepalive from a new request.
+            // Between two high ports, only the first seconds could tell a keepalive from a new
+            // request.
             if far.local_addr()?.port() == 51820 {
                 near.send_to(b"x", far.local_addr()?)?;
             }

@@ -1,4 +1,5 @@
-//! Reads the cases in tests/netpol: the state of the cluster after each step, and the expected verdicts.
+//! Reads the cases in tests/netpol: the state of the cluster after each step, and the expected
+//! verdicts.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +10,7 @@ use weave_policy::workload::{Labels, NAMESPACE_LABEL, Port};
 pub const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/netpol");
 
 #[derive(Clone, PartialEq)]
-pub struct Pod {
+pub struct CasePod {
     /// Labels, with those for the namespace and the named ports.
     pub labels: Labels,
     /// IPv4 and IPv6 address.
@@ -17,20 +18,20 @@ pub struct Pod {
 }
 
 #[derive(Clone, Default)]
-pub struct State {
+pub struct CaseState {
     /// Policies and namespaces by `KIND/[NAMESPACE/]NAME`.
     pub documents: BTreeMap<String, Value>,
     /// Pods by `NAMESPACE/NAME`.
-    pub pods: BTreeMap<String, Pod>,
+    pub pods: BTreeMap<String, CasePod>,
 }
 
 /// Source, destination and port of a connection.
 pub type Cell = (IpAddr, IpAddr, Port);
 
 /// State of the cluster after one step of a case, and the expected verdicts.
-pub struct Step {
+pub struct CaseStep {
     pub name: String,
-    pub state: State,
+    pub state: CaseState,
     /// Whether each connection is allowed.
     pub expected: BTreeMap<Cell, bool>,
 }
@@ -43,7 +44,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Returns the key of an object in [`State::documents`].
+/// Returns the key of an object in [`CaseState::documents`].
 fn key(kind: &Value, metadata: &Value) -> String {
     format!(
         "{}/{}/{}",
@@ -60,17 +61,18 @@ pub fn recorded() -> Value {
 }
 
 /// Returns the steps of all cases whose ID begins with `prefix`.
-pub fn steps(file: &Value, prefix: &str) -> impl Iterator<Item = Step> {
+pub fn steps(file: &Value, prefix: &str) -> impl Iterator<Item = CaseStep> {
     items(&file["cases"])
         .filter(move |case| text(&case["id"]).starts_with(prefix))
         .flat_map(move |case| {
-            let mut cluster = Cluster::new(&file["cluster"]);
+            let mut cluster = ClusterModel::new(&file["cluster"]);
             (1..).zip(items(&case["steps"])).map(move |(number, step)| {
                 items(&step["do"]).for_each(|action| cluster.act(action));
                 let pods = items(step.get("pods").unwrap_or(&file["pods"]));
-                let pods: Vec<&Pod> = pods.map(|name| &cluster.state.pods[text(name)]).collect();
+                let pods: Vec<&CasePod> =
+                    pods.map(|name| &cluster.state.pods[text(name)]).collect();
                 let name = format!("{}, step {number}", text(&case["id"]));
-                Step {
+                CaseStep {
                     name,
                     state: cluster.state.clone(),
                     expected: expected(step, &pods),
@@ -79,9 +81,10 @@ pub fn steps(file: &Value, prefix: &str) -> impl Iterator<Item = Step> {
         })
 }
 
-/// Reads a step's matrices: a row for each source, a column for each destination. `.` is allowed, `X` is blocked, `-`
-/// is not probed. IPv6 uses the matrices in `expect6` if the step has them, else those of IPv4.
-fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
+/// Reads a step's matrices: a row for each source, a column for each destination. `.` is allowed,
+/// `X` is blocked, `-` is not probed. IPv6 uses the matrices in `expect6` if the step has them,
+/// else those of IPv4.
+fn expected(step: &Value, pods: &[&CasePod]) -> BTreeMap<Cell, bool> {
     let mut cells = Vec::new();
     for (family, matrices) in [
         &step["expect"],
@@ -113,21 +116,21 @@ fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
 }
 
 /// Model of a cluster, to which the actions of a case are applied.
-struct Cluster<'a> {
+struct ClusterModel<'a> {
     /// Initial cluster, as described in the file of cases.
     start: &'a Value,
-    state: State,
+    state: CaseState,
     /// Deleted pods, whose addresses a new pod may take over.
-    deleted: BTreeMap<String, Pod>,
+    deleted: BTreeMap<String, CasePod>,
     /// Last part of the addresses of the most recently created pod.
     serial: u8,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> ClusterModel<'a> {
     fn new(start: &'a Value) -> Self {
         let mut cluster = Self {
             start,
-            state: State::default(),
+            state: CaseState::default(),
             deleted: BTreeMap::new(),
             serial: 100,
         };
@@ -171,11 +174,11 @@ impl<'a> Cluster<'a> {
 
         self.state
             .pods
-            .insert(name.to_owned(), Pod { labels, addresses });
+            .insert(name.to_owned(), CasePod { labels, addresses });
     }
 
-    /// Replaces the placeholders in an object: `${ip4:POD}` and `${ip6:POD}` by a pod's address, `${NAME}` by that
-    /// field of the initial cluster.
+    /// Replaces the placeholders in an object: `${ip4:POD}` and `${ip6:POD}` by a pod's address,
+    /// `${NAME}` by that field of the initial cluster.
     fn fill(&self, object: &Value) -> Value {
         let mut filled = object.to_string();
         while let Some((before, rest)) = filled.split_once("${") {

@@ -46,7 +46,8 @@ fn denials_are_explained_counted_and_logged() {
         let ([client, outsider, server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         let listener = server.listen(8080)?;
 
-        // A file with an invalid port in its second document is refused as a whole, with the line of the error.
+        // A file with an invalid port in its second document is refused as a whole, with the line
+        // of the error.
         let bad = format!(
             "{ALLOW_WEB}---\n{}",
             ALLOW_WEB.replace("allow-web", "second").replace("8080", "80800")
@@ -65,7 +66,8 @@ fn denials_are_explained_counted_and_logged() {
             outsider.connect(&listener).and_then(|_| watch.printed())
         })?;
 
-        // Once enforced, denials appear in `policy watch`, in the log (in Weave Net's format) and in the metrics.
+        // Once enforced, denials appear in `policy watch`, in the log (in Weave Net's format) and
+        // in the metrics.
         ensure!(
             run_with_file(first, &["apply"], ALLOW_WEB)?.ok()? == "NetworkPolicy default/allow-web applied\n"
         );
@@ -87,8 +89,9 @@ fn denials_are_explained_counted_and_logged() {
             metrics,
         )?;
 
-        // `policy check` explains the verdict on every host, and exits with 0 if allowed and 2 if denied. It would
-        // print "the kernel decides otherwise" if the BPF programs disagreed with the explanation.
+        // `policy check` explains the verdict on every host, and exits with 0 if allowed and 2 if
+        // denied. It would print "the kernel decides otherwise" if the BPF programs disagreed with
+        // the explanation.
         for (from, port, code, reason) in [
             (
                 &client,
@@ -138,7 +141,8 @@ fn denials_are_explained_counted_and_logged() {
                 .contains("no attached container")
         );
 
-        // `apply` warns if an enforced policy is changed to audit mode, and if its selector matches no container.
+        // `apply` warns if an enforced policy is changed to audit mode, and if its selector matches
+        // no container.
         let weakened =
             run_with_file(first, &["apply", "--audit"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
         ensure!(
@@ -154,7 +158,8 @@ fn denials_are_explained_counted_and_logged() {
             "{moved}"
         );
 
-        // Only an admin can delete the policy, which lifts the restriction. Deleting it again fails.
+        // Only an admin can delete the policy, which lifts the restriction. Deleting it again
+        // fails.
         second.weave(&["policy", "delete", "allow-web"])?.fails_with(1)?;
         first.weave(&["policy", "delete", "allow-web"])?.ok()?;
         outsider.connect(&listener)?;
@@ -186,8 +191,8 @@ fn a_directory_publishes_and_withdraws_its_documents() {
             second.launch(&[&first.address().to_string()])?;
             wait_text("web.yaml on h1", || list(second))?;
 
-            // An invalid edit is reported, and the last valid version stays in force.
-            // The file is not truncated first, because the daemon would take an empty file for a valid edit.
+            // An invalid edit is reported, and the last valid version stays in force. The file is
+            // not truncated first, because the daemon would take an empty file for a valid edit.
             std::fs::File::options()
                 .write(true)
                 .open(&file)?
@@ -219,8 +224,8 @@ fn a_directory_publishes_and_withdraws_its_documents() {
                 || list(first),
             )?;
 
-            // A file that is removed while the daemon is stopped is withdrawn at the next launch. The applied document
-            // stays.
+            // A file that is removed while the daemon is stopped is withdrawn at the next launch.
+            // The applied document stays.
             first.weave(&["stop"])?.ok()?;
             std::fs::remove_file(&file)?;
             first.launch(&[&option, &second.address().to_string()])?;

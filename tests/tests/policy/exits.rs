@@ -13,7 +13,7 @@ use weave_tests::lab::netns;
 use weave_tests::policy::{apply, deny_egress, network_policy, run_with_file};
 use weave_tests::process::{LIMIT, wait_for};
 
-use super::outside::{METADATA, OTHER, SITE, Site, check_closed, plan, reach};
+use super::outside::{EgressFixture, METADATA, OTHER, SITE, check_closed, plan, reach};
 
 /// Returns a policy by which an app connects only to [`SITE`].
 fn only_site(app: &str) -> Value {
@@ -28,7 +28,7 @@ fn only_site(app: &str) -> Value {
 #[ignore = "needs root"]
 fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon() {
     plan(1).test("pol-exits", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let engine = &site.engine;
         let host = engine.host();
         apply(lab.admin()?, &[only_site("db"), only_site("late"), only_site("plain")])?;
@@ -83,7 +83,7 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
 #[ignore = "needs root"]
 fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
     plan(1).test("pol-bridge", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let [db, web, thief] = [
             site.run("db", "")?,
             site.run("web", "")?,
@@ -137,7 +137,7 @@ fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
 #[ignore = "needs root"]
 fn an_interface_without_a_port_is_reported() {
     plan(1).test("pol-unfilt", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         apply(lab.admin()?, &[only_site("db")])?;
         let _guests = [site.run("db", "")?, site.run("router", "")?];
 
@@ -160,7 +160,7 @@ fn an_interface_without_a_port_is_reported() {
 #[ignore = "needs root"]
 fn published_ports_judge_the_real_client() {
     plan(2).test("pol-publish", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         let clients = json!([
             {"podSelector": {"matchExpressions": [{"key": "app", "operator": "In", "values": ["web", "job"]}]}},
@@ -215,7 +215,7 @@ fn published_ports_judge_the_real_client() {
 #[ignore = "needs root"]
 fn a_forged_source_passes_no_policy_at_a_published_port() {
     plan(1).test("pol-forged", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         host.sh("for setting in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$setting; done")?;
 
@@ -251,7 +251,8 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
             }
         }
 
-        // A frame that the bridge floods must not reach the export with the host's address as its source.
+        // A frame that the bridge floods must not reach the export with the host's address as its
+        // source.
         let script = format!(
             "ip route add {0} dev ethwe0; ip neighbour add {0} lladdr ff:ff:ff:ff:ff:ff dev ethwe0",
             host.address()
@@ -281,7 +282,7 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
 #[ignore = "needs root"]
 fn expose_opens_nothing_to_an_internal_bridge() {
     plan(1).test("pol-internal", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         site.engine.host().weave(&["expose"])?.ok()?;
         site.engine
             .sh("docker network create --internal --subnet 172.30.0.0/24 closed")?;
@@ -325,8 +326,9 @@ fn expose_opens_nothing_to_an_internal_bridge() {
     });
 }
 
-/// Checks that `job` is kept from a `db` whose port Docker chooses, although the daemon of `other` stalls before it learns the port.
-fn check_chosen_port(site: &Site<'_>, other: &Engine<'_>) -> anyhow::Result<()> {
+/// Checks that `job` is kept from a `db` whose port Docker chooses, although the daemon of `other`
+/// stalls before it learns the port.
+fn check_chosen_port(site: &EgressFixture<'_>, other: &Engine<'_>) -> anyhow::Result<()> {
     let daemon = other.host().reported_pid()?;
     let runtime = engine::directory(other.host())?.join("runtime");
     let script = fs::read_to_string(&runtime)?;
@@ -365,7 +367,7 @@ fn check_chosen_port(site: &Site<'_>, other: &Engine<'_>) -> anyhow::Result<()> 
 #[ignore = "needs root"]
 fn a_denial_holds_at_a_port_that_another_host_publishes() {
     plan(2).test("pol-far-port", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         let _clients = [
             site.run("web", "--net=weave")?,
@@ -410,7 +412,7 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
 #[ignore = "needs root"]
 fn a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile() {
     plan(1).test("pol-dying", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         apply(lab.admin()?, &[only_site("db")])?;
 
@@ -441,7 +443,7 @@ fn a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile() {
 #[ignore = "needs root, Compose 2"]
 fn a_suggestion_for_a_compose_project_keeps_what_was_seen_and_blocks_the_rest() {
     plan(1).test("pol-suggest", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let engine = &site.engine;
         let host = engine.host();
         engine.install_compose()?;

@@ -1,5 +1,5 @@
-//! The author of an image chooses neither the identity of its containers, nor whether their addresses are checked, nor whether
-//! they are sandboxes.
+//! The author of an image chooses neither the identity of its containers, nor whether their
+//! addresses are checked, nor whether they are sandboxes.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
@@ -10,9 +10,9 @@ use weave_tests::lab::{Plan, netns};
 use weave_tests::leaks::{self, unlisted};
 use weave_tests::policy::{App, apply, network_policy, receive_sender_address};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::proxied::World;
+use weave_tests::proxied::ProxiedEngine;
 
-use super::outside::{Site, plan};
+use super::outside::{EgressFixture, plan};
 
 /// Creates an image with the files of `box` and these instructions of a Dockerfile.
 fn import(engine: &Engine<'_>, name: &str, instructions: &[&str]) -> Result<()> {
@@ -45,7 +45,7 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
         .trusted()
         .dual_stack()
         .test("pol-images", |lab| {
-            let (world, other) = (World::start(lab.host(1)?)?, lab.host(2)?);
+            let (world, other) = (ProxiedEngine::start(lab.host(1)?)?, lab.host(2)?);
             let engine = &world.engine;
             world.launch(&["--ipalloc-init=consensus=1"])?;
             other.launch(&[
@@ -53,7 +53,8 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
                 &engine.host().address().to_string(),
             ])?;
 
-            // `db` accepts only app=web of its namespace `shop`. `open` accepts everybody, but `guests` may send nothing.
+            // `db` accepts only app=web of its namespace `shop`. `open` accepts everybody, but
+            // `guests` may send nothing.
             let open = App::attach(other, "open")?;
             let db = other.container("db")?;
             let db_address = other
@@ -81,7 +82,8 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
 
             let compose =
                 "-l com.docker.compose.project=shop -l com.docker.compose.config-hash=1 -l app=web";
-            // Name, image, options, and whether the container reaches `db` and `open`. The name says how it is attached.
+            // Name, image, options, and whether the container reaches `db` and `open`. The name
+            // says how it is attached.
             let cases = [
                 ("proxy-compose", "built", compose, [true, true]),
                 (
@@ -161,7 +163,7 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
         let host = lab.host(1)?;
         // The engine's mount namespace sees only network namespaces created before it.
         let server = host.container("server")?;
-        let world = World::start(host)?;
+        let world = ProxiedEngine::start(host)?;
         world.launch(&[])?;
 
         let target = *host.attach(&server, &["net:default", "192.168.0.1/16"])?.last().context("no address")?;
@@ -174,7 +176,8 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
             world.docker(&run(name, name, ""))
         };
 
-        // The container can use each of its addresses, but no other one, also after one of them was detached.
+        // The container can use each of its addresses, but no other one, also after one of them was
+        // detached.
         start("many", &format!("net:default {}", numbered(90)))?.ok()?;
         let pid = world.inspect("many", "{{.State.Pid}}")?;
         let inside = |script: &str| {
@@ -239,7 +242,7 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
 #[ignore = "needs root"]
 fn an_image_does_not_get_out_of_a_sandbox_of_the_proxy() {
     plan(1).test("pol-hostile", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let engine = &site.engine;
 
         let proxy = format!(

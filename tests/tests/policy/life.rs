@@ -1,4 +1,5 @@
-//! Network policy stays enforced while documents, containers, the daemon and the kernel's state change.
+//! Network policy stays enforced while documents, containers, the daemon and the kernel's state
+//! change.
 
 use std::io::{ErrorKind, Read};
 use std::net::{SocketAddr, TcpStream};
@@ -50,14 +51,16 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
                 outsider.listen(40000)?,
             );
             let (allowed, forbidden) = (client.connect(&listener)?, outsider.connect(&listener)?);
-            // The listeners on ports 90 and 81 are dropped at once, so only the established connections remain.
+            // The listeners on ports 90 and 81 are dropped at once, so only the established
+            // connections remain.
             let (outgoing, other_port) = (
                 server.connect(&outsider.listen(90)?)?,
                 client.connect(&server.listen(81)?)?,
             );
 
-            // The port numbers of the next two connections suggest the wrong direction: an incoming connection to a port in
-            // the ephemeral range, and an outgoing one from a privileged port.
+            // The port numbers of the next two connections suggest the wrong direction: an incoming
+            // connection to a port in the ephemeral range, and an outgoing one from a privileged
+            // port.
             let high_port = client.connect(&high)?;
             drop(high);
             let low_port = server.inside(|| {
@@ -67,7 +70,8 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
                 Ok([socket.into(), far.accept()?.0])
             })?;
 
-            // An ingress policy resets the incoming connections that it forbids, and leaves outgoing ones alone.
+            // An ingress policy resets the incoming connections that it forbids, and leaves
+            // outgoing ones alone.
             let [_, mut ingress] = only_between("client", "server", 80);
             ingress["spec"]["policyTypes"] = json!(["Ingress"]);
             apply(host, &[ingress])?;
@@ -82,7 +86,8 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
             check_reset(outgoing)?;
             policy::exchange(&allowed)?;
 
-            // Attaching the client again keeps its connection, unless it loses the label that the policy allows.
+            // Attaching the client again keeps its connection, unless it loses the label that the
+            // policy allows.
             host.attach(&client.container, &[])?;
             policy::exchange(&allowed)?;
             host.attach(&client.container, &["--label=app=other"])?;
@@ -96,16 +101,17 @@ fn changes_neither_drop_allowed_packets_nor_pass_forbidden_ones() {
     Plan::mesh(1).dual_stack().test("pol-atomic", |lab| {
         let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let by_label = only_between("client", "server", 80);
-        // Two equivalent policies, by label and by address. Each switch between them renumbers identities and rule
-        // sets.
+        // Two equivalent policies, by label and by address. Each switch between them renumbers
+        // identities and rule sets.
         let mut by_address = by_label.clone();
         by_address[1]["spec"]["ingress"][0]["from"] =
             json!([{"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("{}/32", outsider.ip)]}}]);
         apply(host, &by_label)?;
         let (good, bad, echo) = (client.udp(0)?, outsider.udp(0)?, server.udp(80)?);
 
-        // While one thread switches policies and restarts the daemon, every allowed packet must be echoed. The
-        // forbidden packet is sent first, so the server would receive it first if it passed.
+        // While one thread switches policies and restarts the daemon, every allowed packet must be
+        // echoed. The forbidden packet is sent first, so the server would receive it first if it
+        // passed.
         std::thread::scope(|scope| {
             let changing = scope.spawn(|| {
                 (0..8).try_for_each(|_| {
@@ -151,8 +157,8 @@ fn a_reused_address_does_not_inherit_permissions() {
             client.connect(&listener)?;
             host.detach(&client.container, &[])?;
 
-            // The address goes first to the same network namespace, whose port gets the same name again, then to a new
-            // container. Both are denied until they have the label.
+            // The address goes first to the same network namespace, whose port gets the same name
+            // again, then to a new container. Both are denied until they have the label.
             for container in [client.container, host.container("next")?] {
                 let cidr = format!("{}/12", client.ip);
                 let attached = host.weave(&["attach", &cidr, &container.id()])?;
@@ -199,20 +205,22 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
                 .fails_with(7)?;
             ensure!(refused.contains("Have you launched it?"), "{refused}");
 
-            // A new daemon, now without the fast path, enforces the policy and keeps existing connections.
+            // A new daemon, now without the fast path, enforces the policy and keeps existing
+            // connections.
             let peer = lab.host(1)?.address().to_string();
             host.launch(&["--no-fastdp", &peer])?;
             check_enforced(&listener)?;
             policy::exchange(&long_lived)?;
             drop(long_lived);
 
-            // The daemon repairs each kind of damage: policy switched off, filters removed, bridge port deleted. `policy
-            // check` exits with 2 for a denial.
+            // The daemon repairs each kind of damage: policy switched off, filters removed, bridge
+            // port deleted. `policy check` exits with 2 for a denial.
             let [from, to] = [outsider.ip.to_string(), format!("{}:80", server.ip)];
             let is_denied =
                 || Ok((host.weave(&["policy", "check", &from, &to])?.code == 2).then_some(()));
             let settings = weave_overlay::policy::pins::dir(host.bpf_dir()).join("POLICY");
-            // Zero the `Settings` entry (generation and flags), which clears `ENABLED` and lets all packets pass.
+            // Zero the `Settings` entry (generation and flags), which clears `ENABLED` and lets all
+            // packets pass.
             let switch_off = format!(
                 "bpftool map update pinned {} key 0 0 0 0 value 0 0 0 0 0 0 0 0",
                 settings.display()
@@ -234,8 +242,8 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
                 check_enforced(&listener)?;
             }
 
-            // The stored policy is enforced after a reboot, even if no other host answers. Removing the pinned BPF objects
-            // simulates the reboot.
+            // The stored policy is enforced after a reboot, even if no other host answers. Removing
+            // the pinned BPF objects simulates the reboot.
             lab.host(1)?.kill_daemon()?;
             host.detach(&server.container, &[])?;
             host.kill_daemon()?;
@@ -273,7 +281,8 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
                 "{applied}"
             );
 
-            // A container that the policy selects is refused and gets no bridge port. Others can be attached.
+            // A container that the policy selects is refused and gets no bridge port. Others can be
+            // attached.
             let db = host.container("db")?;
             let refused = host
                 .weave(&["attach", "--label=app=db", &db.id()])?

@@ -11,22 +11,23 @@ use weave_tests::lab::netns;
 use weave_tests::policy::{apply, network_policy};
 use weave_tests::process::{LIMIT, wait_for};
 
-use super::outside::{OTHER, SITE, Site, check_closed, plan, reach};
+use super::outside::{EgressFixture, OTHER, SITE, check_closed, plan, reach};
 
 /// The host's server at the gateway of the network `shop`.
 const GATEWAY: &str = "172.22.1.1:443";
 const CREATE_SHOP: &str = "weave-ctl network create --subnet=172.22.1.0/24 shop";
 
-fn major_version(site: &Site<'_>) -> Result<u32> {
+fn major_version(site: &EgressFixture<'_>) -> Result<u32> {
     let printed = site
         .engine
         .sh("docker version --format '{{.Server.Version}}' | cut -d. -f1")?;
     Ok(printed.trim().parse()?)
 }
 
-/// Checks that the first ingress rules close a published port, but not an outbound connection that only receives.
+/// Checks that the first ingress rules close a published port, but not an outbound connection that
+/// only receives.
 fn check_first_rules(
-    site: &Site<'_>,
+    site: &EgressFixture<'_>,
     web: &str,
     apply_rules: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
@@ -47,7 +48,7 @@ fn check_first_rules(
 }
 
 /// Checks that a service of weave and a port that Docker publishes both show the client's address.
-fn check_frontends(site: &Site<'_>) -> Result<()> {
+fn check_frontends(site: &EgressFixture<'_>) -> Result<()> {
     site.engine
         .weave(&["service", "export", "8081", "web:80"])?
         .ok()?;
@@ -71,8 +72,9 @@ fn check_frontends(site: &Site<'_>) -> Result<()> {
         .map(drop)
 }
 
-/// Starts sandboxes at the same time. The first thing that each does is to look up a listed name and another one.
-fn check_first_queries(site: &Site<'_>) -> Result<()> {
+/// Starts sandboxes at the same time. The first thing that each does is to look up a listed name
+/// and another one.
+fn check_first_queries(site: &EgressFixture<'_>) -> Result<()> {
     let script = "busybox nslookup -type=a leak.example.com. >&2; busybox nslookup -type=a web.";
     let run = format!(
         "docker run --rm --net=shop --cap-drop=NET_RAW --label=weave.egress=web:80 --dns-search=. box sh -c '{script}'"
@@ -86,7 +88,7 @@ fn check_first_queries(site: &Site<'_>) -> Result<()> {
     Ok(())
 }
 
-fn check_sandbox(site: &Site<'_>) -> Result<()> {
+fn check_sandbox(site: &EgressFixture<'_>) -> Result<()> {
     let sandbox = site.run(
         "box",
         "--net=shop --cap-drop=NET_RAW --label=weave.egress=example.org:443",
@@ -106,7 +108,7 @@ fn check_sandbox(site: &Site<'_>) -> Result<()> {
 #[ignore = "needs root"]
 fn rules_hold_at_the_gateway_of_a_named_network() {
     plan(1).test("pol-named", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         site.engine.sh(CREATE_SHOP)?;
 
         let web = site.run("web", "--net=shop --publish=8080:80")?;
@@ -162,7 +164,7 @@ fn send_to_gateway(netns: &str) -> Result<usize> {
 #[ignore = "needs root"]
 fn an_interface_that_is_left_on_dockers_bridge_reaches_nothing() {
     plan(1).test("pol-gate", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         site.engine.sh(CREATE_SHOP)?;
 
         let _web = site.run("web", "--net=shop")?;
@@ -205,7 +207,7 @@ fn an_interface_that_is_left_on_dockers_bridge_reaches_nothing() {
     });
 }
 
-fn restart_with_live_restore(site: &mut Site<'_>) -> Result<()> {
+fn restart_with_live_restore(site: &mut EgressFixture<'_>) -> Result<()> {
     site.engine.stop_dockerd()?;
     site.engine
         .start_dockerd_with(&["--live-restore", "--userland-proxy=false"])
@@ -215,7 +217,7 @@ fn restart_with_live_restore(site: &mut Site<'_>) -> Result<()> {
 #[ignore = "needs root"]
 fn a_named_network_survives_a_live_restore() {
     plan(1).test("pol-restore", |lab| {
-        let mut site = Site::start(lab)?;
+        let mut site = EgressFixture::start(lab)?;
         restart_with_live_restore(&mut site)?;
         site.engine.sh(CREATE_SHOP)?;
         let _web = site.run("web", "--net=shop --publish=8080:80")?;

@@ -1,4 +1,5 @@
-//! Test fixture: a member with Docker and a route to the outside. The last host before the admin plays all outside servers.
+//! Test fixture: a member with Docker and a route to the outside. The last host before the admin
+//! plays all outside servers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,7 +23,7 @@ pub(super) const PRIVATE: &str = "192.168.77.1";
 /// Time that the name server takes for each name below `slow.example.com`.
 const SLOW_ANSWER: Duration = Duration::from_millis(30);
 
-pub(super) struct Site<'a> {
+pub(super) struct EgressFixture<'a> {
     pub(super) engine: Engine<'a>,
     pub(super) outside: &'a Host,
     pub(super) dns: NameServer,
@@ -64,8 +65,9 @@ fn records(name: &str) -> Vec<Ipv4Addr> {
     fixed.parse().ok().into_iter().collect()
 }
 
-impl<'a> Site<'a> {
-    /// Starts Docker and weave on the first host. The outside serves the ports 80 and 443, and the host itself port 443.
+impl<'a> EgressFixture<'a> {
+    /// Starts Docker and weave on the first host. The outside serves the ports 80 and 443, and the
+    /// host itself port 443.
     pub(super) fn start(lab: &'a Lab) -> Result<Self> {
         let host = lab.host(1)?;
         let outside = lab.host(lab.hosts().len() - 1)?;
@@ -97,7 +99,7 @@ impl<'a> Site<'a> {
     }
 
     /// Starts a container whose label `app` is its name, and which serves port 80.
-    pub(super) fn run(&self, name: &str, options: &str) -> Result<Guest> {
+    pub(super) fn run(&self, name: &str, options: &str) -> Result<ServingContainer> {
         let options =
             format!("--name={name} --label=app={name} --stop-signal=KILL --dns-search=. {options}");
         self.engine
@@ -105,7 +107,7 @@ impl<'a> Site<'a> {
 
         let netns = self.engine.netns_of(name)?;
         let _server = Server::start(&netns, 80, "server")?;
-        Ok(Guest { netns, _server })
+        Ok(ServingContainer { netns, _server })
     }
 
     pub(super) fn address_of(&self, container: &str, network: &str) -> Result<IpAddr> {
@@ -118,7 +120,8 @@ impl<'a> Site<'a> {
             .parse()?)
     }
 
-    /// Returns whether a program in a container reaches `NAME:PORT`, with the container's own resolver.
+    /// Returns whether a program in a container reaches `NAME:PORT`, with the container's own
+    /// resolver.
     pub(super) fn connects(&self, container: &str, to: &str) -> Result<bool> {
         let script = format!("echo | busybox nc -w 2 {}", to.replace(':', " "));
         Ok(self
@@ -135,7 +138,8 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// Checks that `weave policy check`, `weave ping` and the wire all give the expected verdicts, in this order.
+    /// Checks that `weave policy check`, `weave ping` and the wire all give the expected verdicts,
+    /// in this order.
     pub(super) fn expect(&self, container: &str, allowed: &[&str], denied: &[&str]) -> Result<()> {
         for to in allowed {
             self.wait_tools(container, to, 0)?;
@@ -171,7 +175,8 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Waits until a weave command prints all of these texts. Runs of white space count as one space.
+    /// Waits until a weave command prints all of these texts. Runs of white space count as one
+    /// space.
     pub(super) fn wait_printed(&self, command: &str, texts: &[&str]) -> Result<()> {
         wait_for(&format!("{texts:?} from 'weave {command}'"), LIMIT, || {
             let output = self.engine.weave(&command.split(' ').collect::<Vec<_>>())?;
@@ -187,7 +192,7 @@ impl<'a> Site<'a> {
 }
 
 /// Running container.
-pub(super) struct Guest {
+pub(super) struct ServingContainer {
     pub(super) netns: String,
     _server: Server,
 }

@@ -61,8 +61,8 @@ fn plugin_containers_have_their_rules_from_the_first_packet() {
     });
 }
 
-/// Runtime that reports the start of the container in the file `slow` only when that file is gone. Meanwhile the
-/// container runs, but Docker doesn't describe it.
+/// Runtime that reports the start of the container in the file `slow` only when that file is gone.
+/// Meanwhile the container runs, but Docker doesn't describe it.
 const SLOW_RUNTIME: &str = r#"#!/bin/sh
 "$0.real" "$@" || exit
 while echo "$*" | grep -qsf "${0%/*}/slow"; do sleep 0.1; done

@@ -1,5 +1,6 @@
-//! Tests of network policy with real containers on two hosts. They run the cases in tests/netpol whose names begin with
-//! `e2e-`, and check which connections work within a host, over the fast path and over sleeve.
+//! Tests of network policy with real containers on two hosts. They run the cases in tests/netpol
+//! whose names begin with `e2e-`, and check which connections work within a host, over the fast
+//! path and over sleeve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -12,19 +13,20 @@ use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::policy::{self, begin_connection};
 use weave_tests::process::{LIMIT, wait_for};
 
-use super::cases::{self, Cell, State, Step};
+use super::cases::{self, CaseState, CaseStep, Cell};
 
 /// Sockets at one address of a pod. None of them blocks.
-struct Sockets {
+struct ProbeSockets {
     container: Container,
     listeners: Vec<TcpListener>,
     servers: Vec<UdpSocket>,
     client: UdpSocket,
-    /// Raw socket, as not every kernel has SCTP. `UdpSocket` is used for its `send_to` and `recv_from`.
+    /// Raw socket, as not every kernel has SCTP. `UdpSocket` is used for its `send_to` and
+    /// `recv_from`.
     sctp: UdpSocket,
 }
 
-impl Sockets {
+impl ProbeSockets {
     fn open(container: &Container, ip: IpAddr) -> Result<Self> {
         netns::inside(container.netns(), || {
             Ok(Self {
@@ -61,14 +63,16 @@ fn open_socket(ip: IpAddr, kind: i32, protocol: u8, port: u16) -> Result<Socket>
     Ok(socket)
 }
 
-/// Returns the queued probes of a step with their senders. Those of earlier steps, sent under other rules, are skipped.
+/// Returns the queued probes of a step with their senders. Those of earlier steps, sent under other
+/// rules, are skipped.
 fn received(socket: &UdpSocket, step: u8) -> impl Iterator<Item = ([u8; 12], SocketAddr)> {
     let next = || {
         let mut buffer = [0; 100];
         let (len, from) = socket.recv_from(&mut buffer).ok()?;
         Some((*buffer[..len].last_chunk::<12>()?, from))
     };
-    // A probe is the last 12 bytes, as a raw IPv4 socket also returns the IP header. See `send` for its layout.
+    // A probe is the last 12 bytes, as a raw IPv4 socket also returns the IP header. See `send` for
+    // its layout.
     std::iter::from_fn(next).filter(move |(probe, _)| probe[0] == 200 && probe[4] == step)
 }
 
@@ -84,23 +88,25 @@ fn run_for(host: &Host, command: &str, args: Vec<String>, container: &Container)
 }
 
 /// Containers that represent the pods of the current step.
-struct Cluster<'a> {
+struct PodContainers<'a> {
     lab: &'a Lab,
-    state: State,
-    sockets: BTreeMap<IpAddr, Sockets>,
+    state: CaseState,
+    sockets: BTreeMap<IpAddr, ProbeSockets>,
     /// Number of `attach` commands so far, which makes container names unique.
     created: usize,
 }
 
-impl Cluster<'_> {
-    /// Returns the host of a pod, chosen by a checksum of its name so that pods are spread over both hosts.
+impl PodContainers<'_> {
+    /// Returns the host of a pod, chosen by a checksum of its name so that pods are spread over
+    /// both hosts.
     fn host_of(&self, pod: &str) -> Result<&Host> {
         self.lab
             .host(1 + pod.bytes().map(usize::from).sum::<usize>() % 2)
     }
 
-    /// Detaches the pods that are gone or have new addresses, then attaches those that are new or changed.
-    fn change_pods(&mut self, wanted: &State) -> Result<()> {
+    /// Detaches the pods that are gone or have new addresses, then attaches those that are new or
+    /// changed.
+    fn change_pods(&mut self, wanted: &CaseState) -> Result<()> {
         for (name, pod) in &self.state.pods {
             if wanted
                 .pods
@@ -148,7 +154,7 @@ impl Cluster<'_> {
                     self.sockets.insert(
                         ip,
                         wait_for("the address", LIMIT, || {
-                            Sockets::open(&container, ip).map(Some)
+                            ProbeSockets::open(&container, ip).map(Some)
                         })?,
                     );
                 }
@@ -162,7 +168,7 @@ impl Cluster<'_> {
     }
 
     /// Changes pods and documents to `wanted`.
-    fn change_to(&mut self, wanted: State) -> Result<()> {
+    fn change_to(&mut self, wanted: CaseState) -> Result<()> {
         self.change_pods(&wanted)?;
         policy::apply(
             self.lab.admin()?,
@@ -187,14 +193,16 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Tries all connections until the allowed ones work, and the hosts have dropped a packet for each of the others.
+    /// Tries all connections until the allowed ones work, and the hosts have dropped a packet for
+    /// each of the others.
     fn check(&self, step: u8, expected: &BTreeMap<Cell, bool>) -> Result<()> {
         let forbidden = expected.values().filter(|is_allowed| !**is_allowed).count() as u64;
         let drops = policy::denied(self.lab)? + forbidden;
         let (mut arrived, mut working, mut streams) =
             (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
 
-        // A forbidden packet ends the wait at once (inner `Err`). Missing packets and drops are retried (outer `Err`).
+        // A forbidden packet ends the wait at once (inner `Err`). Missing packets and drops are
+        // retried (outer `Err`).
         wait_for("all verdicts", LIMIT, || {
             for (ip, sockets) in &self.sockets {
                 let open = expected
@@ -234,8 +242,9 @@ impl Cluster<'_> {
         })?
     }
 
-    /// Reads all queued probes, echoes those over UDP, and accepts TCP connections. A UDP probe is added to `arrived`,
-    /// and to `working` once its echo has come back. An SCTP probe is added to `working` when it arrives.
+    /// Reads all queued probes, echoes those over UDP, and accepts TCP connections. A UDP probe is
+    /// added to `arrived`, and to `working` once its echo has come back. An SCTP probe is added to
+    /// `working` when it arrives.
     fn receive(
         &self,
         step: u8,
@@ -274,15 +283,17 @@ impl Cluster<'_> {
     }
 }
 
-/// Sends a probe for one cell. For TCP, starts a connection unless one is already pending or established.
+/// Sends a probe for one cell. For TCP, starts a connection unless one is already pending or
+/// established.
 fn send(
-    sockets: &Sockets,
+    sockets: &ProbeSockets,
     cell @ (from, to, port): Cell,
     step: u8,
     streams: &mut BTreeMap<Cell, TcpStream>,
 ) -> Result<()> {
-    // The probe has the form of an SCTP common header (RFC 9260 section 3.1), also over UDP. Byte 0 (in the source
-    // port) marks it as a probe, byte 3 is the destination port, and byte 4 (in the verification tag) is the step.
+    // The probe has the form of an SCTP common header (RFC 9260 section 3.1), also over UDP. Byte 0
+    // (in the source port) marks it as a probe, byte 3 is the destination port, and byte 4 (in the
+    // verification tag) is the step.
     let probe = [200, 0, 0, port.number as u8, step, 0, 0, 0, 0, 0, 0, 0];
     match port.protocol {
         TCP if streams
@@ -296,7 +307,8 @@ fn send(
     Ok(())
 }
 
-/// Runs all `e2e-` cases on two hosts, once their connection in `status connections` contains `overlay`.
+/// Runs all `e2e-` cases on two hosts, once their connection in `status connections` contains
+/// `overlay`.
 fn run(name: &str, plan: Plan, overlay: &str) {
     plan.test(name, |lab| {
         // The cases assign fixed addresses, so keep the allocation range apart from them.
@@ -308,16 +320,16 @@ fn run(name: &str, plan: Plan, overlay: &str) {
         lab.grant_all("10.32.0.0/16")?;
         lab.grant_all("fd00:32::/32")?;
 
-        let mut cluster = Cluster {
+        let mut cluster = PodContainers {
             lab,
-            state: State::default(),
+            state: CaseState::default(),
             sockets: BTreeMap::new(),
             created: 0,
         };
 
         for (
             number,
-            Step {
+            CaseStep {
                 name,
                 state,
                 expected,

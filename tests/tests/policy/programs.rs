@@ -13,34 +13,35 @@ use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::Enforcer;
 use weave_overlay::policy::probe::{TestFrame, first_frame, frame};
 use weave_policy::Direction::{self, Egress, Ingress};
-use weave_policy::compile::Compiler;
+use weave_policy::compile::PolicyCompiler;
 use weave_policy::document::Document;
-use weave_policy::explain::Probe;
+use weave_policy::explain::ConnectionProbe;
 use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Workload;
-use weave_policy::world::{Holder, LocalPort, World};
+use weave_policy::world::{AddressHolder, LocalPort, World};
 use weave_tests::lab::Plan;
 use weave_tests::policy::only_between;
 use weave_tests::{engine, process};
 
-use super::cases::{self, Pod, State};
+use super::cases::{self, CasePod, CaseState};
 
 /// Loaded BPF programs, and the compiler of their rules.
-struct Kernel(Enforcer, Compiler);
+struct LoadedPrograms(Enforcer, PolicyCompiler);
 
-fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
+fn with_kernel(name: &str, body: impl FnOnce(&mut LoadedPrograms) -> Result<()>) {
     let plan = Plan::mesh(1).dual_stack().without_firewall();
     plan.test(name, |lab| {
-        body(&mut Kernel(
+        body(&mut LoadedPrograms(
             Enforcer::load(lab.host(1)?.bpf_dir(), HostNat::Off, 65536)?,
-            Compiler::default(),
+            PolicyCompiler::default(),
         ))
     });
 }
 
-impl Kernel {
-    /// Enforces a state. The pods have the interface indexes 100, 101, … in the order of their names.
-    fn enforce(&mut self, state: &State) -> Result<World> {
+impl LoadedPrograms {
+    /// Enforces a state. The pods have the interface indexes 100, 101, … in the order of their
+    /// names.
+    fn enforce(&mut self, state: &CaseState) -> Result<World> {
         let mut world = World::default();
         for source in state.documents.values() {
             world.documents.push(Arc::new(Document::parse(source)?));
@@ -48,7 +49,7 @@ impl Kernel {
 
         for (ifindex, (name, pod)) in (100..).zip(&state.pods) {
             let workload = Arc::new(Workload::of_container(name, pod.labels.clone()).unwrap());
-            let holder = Holder {
+            let holder = AddressHolder {
                 workload,
                 instance: weave_mesh::reconcile::hash(name.as_bytes()),
             };
@@ -69,14 +70,15 @@ impl Kernel {
         Ok(world)
     }
 
-    /// Checks each cell (source, destination and port of a connection) of all cases, and returns the number of steps.
-    /// In each direction, the verdict of the BPF program must also agree with the rule evaluation in user space.
+    /// Checks each cell (source, destination and port of a connection) of all cases, and returns
+    /// the number of steps. In each direction, the verdict of the BPF program must also agree with
+    /// the rule evaluation in user space.
     fn check(&mut self, file: &Value) -> Result<usize> {
         let mut count = 0;
         for step in cases::steps(file, "") {
             let world = self.enforce(&step.state)?;
             let mut sides = BTreeMap::new();
-            for (ip, Holder { workload, .. }) in &world.holders {
+            for (ip, AddressHolder { workload, .. }) in &world.holders {
                 let ifindex = world.port_of(*ip).unwrap();
                 let rules =
                     Direction::BOTH.map(|direction| RuleSet::new(&world, workload, direction));
@@ -91,7 +93,7 @@ impl Kernel {
                 .iter()
                 .all(|&(direction, own, other)| {
                     let (ifindex, rules) = &sides[&own];
-                    let probe = Probe {
+                    let probe = ConnectionProbe {
                         ifindex: *ifindex,
                         direction,
                         source,
@@ -136,7 +138,8 @@ impl Kernel {
         Ok(count)
     }
 
-    /// Returns whether a frame passes a port. This is not a dry run, so the programs remember its flow.
+    /// Returns whether a frame passes a port. This is not a dry run, so the programs remember its
+    /// flow.
     fn passes(&mut self, ifindex: u32, direction: Direction, bytes: Vec<u8>) -> bool {
         let frame = TestFrame {
             ifindex,
@@ -158,7 +161,8 @@ fn all_cells_of_all_cases_have_the_expected_verdict() {
     });
 }
 
-/// Generates 350 cases of 3 to 9 policies each. The oracle is netpol/evaluate.py, an independent implementation.
+/// Generates 350 cases of 3 to 9 policies each. The oracle is netpol/evaluate.py, an independent
+/// implementation.
 #[test]
 #[ignore = "needs root"]
 fn two_thousand_random_policies_agree_with_the_oracle() {
@@ -176,7 +180,7 @@ fn two_thousand_random_policies_agree_with_the_oracle() {
     });
 }
 
-/// Interface indexes that [`Kernel::enforce`] gives to the pods of [`pair`].
+/// Interface indexes that [`LoadedPrograms::enforce`] gives to the pods of [`pair`].
 const CLIENT: u32 = 100;
 const SERVER: u32 = 101;
 
@@ -184,13 +188,14 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// Returns a client (10.0.0.1, fd00::1) that may connect to port 80 of a server (10.0.0.2, fd00::2).
-fn pair() -> State {
+/// Returns a client (10.0.0.1, fd00::1) that may connect to port 80 of a server (10.0.0.2,
+/// fd00::2).
+fn pair() -> CaseState {
     let pod = |(app, last): (&str, u8)| {
         let addresses = ["10.0.0.", "fd00::"].map(|start| ip(&format!("{start}{last}")));
         (
             app.to_owned(),
-            Pod {
+            CasePod {
                 labels: [("app".to_owned(), app.to_owned())].into(),
                 addresses,
             },
@@ -198,7 +203,7 @@ fn pair() -> State {
     };
     let documents = only_between("client", "server", 80)
         .map(|document| (document["metadata"].to_string(), document));
-    State {
+    CaseState {
         documents: documents.into(),
         pods: [("client", 1), ("server", 2)].map(pod).into(),
     }
@@ -217,7 +222,8 @@ fn patched(mut frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
 
 /// Returns a UDP packet from the client to a port of the server.
 ///
-/// Offsets in the frame: EtherType at 12, IPv4 header at 14 (total length at 16), transport header at 34.
+/// Offsets in the frame: EtherType at 12, IPv4 header at 14 (total length at 16), transport header
+/// at 34.
 fn udp(port: u16) -> Vec<u8> {
     packet(UDP, "10.0.0.1:40000", &format!("10.0.0.2:{port}"))
 }
@@ -227,7 +233,8 @@ fn fragment(frame: Vec<u8>, id: u8, offset: u16) -> Vec<u8> {
     patched(frame, 18, [[0, id], offset.to_be_bytes()].as_flattened())
 }
 
-/// Returns a UDP packet to `port` whose four bytes of IPv4 options look like UDP ports, with the allowed port 80.
+/// Returns a UDP packet to `port` whose four bytes of IPv4 options look like UDP ports, with the
+/// allowed port 80.
 fn with_options(port: u16) -> Vec<u8> {
     let payload = [&udp(80)[34..38], &udp(port)[34..]].concat();
     // 0x46 declares a header of 24 bytes.
@@ -238,7 +245,8 @@ fn with_options(port: u16) -> Vec<u8> {
     )
 }
 
-/// Returns a UDP packet to `port` behind IPv6 destination options headers (protocol 60). Each of these has 80 where UDP has its destination port.
+/// Returns a UDP packet to `port` behind IPv6 destination options headers (protocol 60). Each of
+/// these has 80 where UDP has its destination port.
 fn behind_headers(count: usize, port: u16) -> Vec<u8> {
     let headers = [
         [60, 0, 0, 80, 0, 0, 0, 0].repeat(count - 1),
@@ -357,7 +365,8 @@ fn unusual_frames_do_not_get_around_the_rules() {
     });
 }
 
-/// Test frames belong to no socket, so the programs can recognise replies only by their table of flows.
+/// Test frames belong to no socket, so the programs can recognise replies only by their table of
+/// flows.
 #[test]
 #[ignore = "needs root"]
 fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
@@ -369,15 +378,15 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
             let request = packet(protocol, &client, "10.0.0.2:80");
             // Byte 47 has the TCP flags; 0x10 is ACK.
             let reply = patched(packet(protocol, "10.0.0.2:80", &client), 47, &[0x10]);
-            // ICMP "fragmentation needed" (type 3, code 4) from a router, quoting the request's IP header and 8 more
-            // bytes.
+            // ICMP "fragmentation needed" (type 3, code 4) from a router, quoting the request's IP
+            // header and 8 more bytes.
             let error = frame(
                 ICMP,
                 ip("10.9.9.9"),
                 ip("10.0.0.1"),
                 &[&[3, 4, 0, 0, 0, 0, 0, 0], &request[14..42]].concat(),
             );
-            let arrive = |kernel: &mut Kernel| {
+            let arrive = |kernel: &mut LoadedPrograms| {
                 [&reply, &error].map(|frame| kernel.passes(CLIENT, Ingress, frame.clone()))
             };
 
@@ -389,7 +398,8 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
             );
             ensure!(arrive(kernel) == [true; 2] && kernel.passes(SERVER, Egress, reply.clone()));
 
-            // Without its labels, the server (the last pod) may no longer be contacted, so its replies are dropped.
+            // Without its labels, the server (the last pod) may no longer be contacted, so its
+            // replies are dropped.
             let mut forbidding = state.clone();
             forbidding
                 .pods
@@ -417,15 +427,15 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
     });
 }
 
-/// A cluster policy denies ingress from all pods. Any pod can use a link-local source address, so that must be denied
-/// too.
+/// A cluster policy denies ingress from all pods. Any pod can use a link-local source address, so
+/// that must be denied too.
 #[test]
 #[ignore = "needs root"]
 fn a_link_local_source_does_not_escape_a_denial_by_labels() {
     with_kernel("pol-local", |kernel| {
         let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": [{"action": "Deny", "from": [{"namespaces": {}}]}]});
         let denial = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "a"}, "spec": spec});
-        kernel.enforce(&State {
+        kernel.enforce(&CaseState {
             documents: [(String::new(), denial)].into(),
             ..pair()
         })?;

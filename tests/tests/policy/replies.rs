@@ -1,4 +1,5 @@
-//! Tests with real sockets that network policy passes replies, and drops packets that only look like replies.
+//! Tests with real sockets that network policy passes replies, and drops packets that only look
+//! like replies.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
@@ -14,13 +15,15 @@ fn expose(host: &Host) -> Result<IpAddr> {
     Ok(host.weave(&["expose"])?.ok()?.trim().parse()?)
 }
 
-/// Runs all scenarios with a client that may only reach port 80 of a server, and an outsider on the client's host.
+/// Runs all scenarios with a client that may only reach port 80 of a server, and an outsider on the
+/// client's host.
 fn check_replies(lab: &Lab) -> Result<()> {
     let [client, outsider, server] = App::launch_trio(lab)?;
     let host = lab.host(2)?;
     apply(lab.admin()?, &only_between("client", "server", 80))?;
 
-    // While nothing listens, the client gets the server's TCP reset and its ICMP "port unreachable".
+    // While nothing listens, the client gets the server's TCP reset and its ICMP "port
+    // unreachable".
     let refused =
         client.inside(|| Ok(TcpStream::connect_timeout(&(server.ip, 80).into(), LIMIT)))?;
     ensure!(refused.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
@@ -33,7 +36,8 @@ fn check_replies(lab: &Lab) -> Result<()> {
             .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     );
 
-    // TCP connections work with SYN cookies forced (2), where the SYN-ACK has no socket, and with the default (1).
+    // TCP connections work with SYN cookies forced (2), where the SYN-ACK has no socket, and with
+    // the default (1).
     let listener = server.listen(80)?;
     for cookies in ["net.ipv4.tcp_syncookies=2", "net.ipv4.tcp_syncookies=1"] {
         server.container.exec(&["sysctl", "-qwe", cookies])?.ok()?;
@@ -58,20 +62,23 @@ fn check_replies(lab: &Lab) -> Result<()> {
         })?;
     }
 
-    // The server cannot fake a reply by connecting its socket to the client, which has sent no request.
+    // The server cannot fake a reply by connecting its socket to the client, which has sent no
+    // request.
     let victim = client.udp(5000)?;
     victim.connect((server.ip, 80))?;
     echo.connect((client.ip, 5000))?;
     check_dropped(lab, &victim, || echo.send(b"x"))?;
     drop(echo);
 
-    // The outsider's packet is not a reply either, although the server's socket is connected to the outsider.
+    // The outsider's packet is not a reply either, although the server's socket is connected to the
+    // outsider.
     let (waiting, forger) = (server.udp(80)?, outsider.udp(80)?);
     waiting.connect((outsider.ip, 80))?;
     check_dropped(lab, &waiting, || forger.send_to(b"x", (server.ip, 80)))?;
     drop(waiting);
 
-    // A host reaches its own container, but not the other way round; packets from another host are dropped.
+    // A host reaches its own container, but not the other way round; packets from another host are
+    // dropped.
     let (own, other) = (expose(host)?, expose(lab.host(1)?)?);
     let to = listener.local_addr()?;
     netns::inside(host.netns(), || Ok(TcpStream::connect_timeout(&to, LIMIT)?))?;
@@ -87,8 +94,9 @@ fn check_replies(lab: &Lab) -> Result<()> {
     );
     check_dropped(lab, &echo, || far.send_to(b"x", to))?;
 
-    // The firewall of an exposed host reassembles and refragments IPv6 packets. They must not then count as sent by the
-    // host, which would be allowed. ff02::1 is the all-nodes group, and 3000 bytes need fragments.
+    // The firewall of an exposed host reassembles and refragments IPv6 packets. They must not then
+    // count as sent by the host, which would be allowed. ff02::1 is the all-nodes group, and 3000
+    // bytes need fragments.
     let bind = |app: &App| app.inside(|| Ok(UdpSocket::bind("[::]:6000")?));
     let (all_nodes, caller) = (bind(&server)?, bind(&outsider)?);
     check_dropped(lab, &all_nodes, || {
@@ -114,12 +122,14 @@ fn check_replies(lab: &Lab) -> Result<()> {
         .ok()?;
 
     let spoofed = outsider.inside(|| Ok(UdpSocket::bind((client.ip, 0))?))?;
-    // The second, unforged packet provides the denial to wait for, even if the forged one is dropped without a count.
+    // The second, unforged packet provides the denial to wait for, even if the forged one is
+    // dropped without a count.
     check_dropped(lab, &echo, || {
         spoofed.send_to(b"x", to).and(forger.send_to(b"x", to))
     })?;
 
-    // A server that is isolated for ingress only receives replies to its own pings, but cannot be pinged.
+    // A server that is isolated for ingress only receives replies to its own pings, but cannot be
+    // pinged.
     apply(
         lab.admin()?,
         &[network_policy("server", "server", json!({}))],

@@ -1,5 +1,5 @@
-//! Connections that a host forwards, translates, reassembles or relays are judged by their real ends. The last host of
-//! each lab is a machine on the LAN that runs no weave.
+//! Connections that a host forwards, translates, reassembles or relays are judged by their real
+//! ends. The last host of each lab is a machine on the LAN that runs no weave.
 
 use std::io::{Error, ErrorKind};
 use std::net::{SocketAddr, UdpSocket};
@@ -24,7 +24,8 @@ fn on_lan(host: &Host, port: u16) -> Result<[SocketAddr; 2]> {
     Ok(host.both_families()?.map(|ip| (ip, port).into()))
 }
 
-/// Returns a policy by which the app `db` accepts port 5432 from all addresses but those of `machine`.
+/// Returns a policy by which the app `db` accepts port 5432 from all addresses but those of
+/// `machine`.
 fn all_but(machine: &Host) -> Result<Value> {
     let [ipv4, ipv6] = machine.both_families()?;
     let from = json!([
@@ -99,7 +100,8 @@ fn services_and_masquerading_do_not_hide_the_client() {
         );
         let _servers = [&near, &far].map(|db| Server::start(db.container.netns(), 5432, "db").unwrap());
 
-        // The kernel forwards IPv4 to these targets, and the daemon relays IPv6 and the clients on this host.
+        // The kernel forwards IPv4 to these targets, and the daemon relays IPv6 and the clients on
+        // this host.
         host.sh(&format!(
             "weave-ctl expose && weave-ctl service export --masquerade eth0:1 {}:5432 && \
              weave-ctl service export eth0:2 {}:5432",
@@ -137,7 +139,8 @@ fn services_and_masquerading_do_not_hide_the_client() {
         })?;
         check_denied()?;
 
-        // A rule for the client is enough on its target's host, whether the kernel or the daemon passes it on.
+        // A rule for the client is enough on its target's host, whether the kernel or the daemon
+        // passes it on.
         let client = lan
             .both_families()?
             .map(|ip| json!({"ipBlock": {"cidr": format!("{ip}/{}", if ip.is_ipv4() { 32 } else { 128 })}}));
@@ -176,7 +179,8 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
         receiver.set_read_timeout(Some(LIMIT / 100))?;
         let to = port_at(db.ipv4()?, 53);
 
-        // Sends large datagrams until one with the number `awaited` arrives, and checks that none has the number 3.
+        // Sends large datagrams until one with the number `awaited` arrives, and checks that none
+        // has the number 3.
         let send_until = |senders: &[(&UdpSocket, u8)], awaited: u8| -> Result<()> {
             for to in to {
                 let mut seen = Vec::new();
@@ -202,7 +206,8 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
         apply(host, &[network_policy("db", "db", json!({}))])?;
         send_until(&[(&outside, 3), (&local, 2)], 2)?;
 
-        // The BPF programs need no help from the rules for routed connections, which a Kubernetes node does not have.
+        // The BPF programs need no help from the rules for routed connections, which a Kubernetes
+        // node does not have.
         host.kill_daemon()?;
         host.sh("nft delete table inet weave-policy")?;
         send_until(&[(&outside, 3), (&local, 4)], 4)

@@ -16,12 +16,13 @@ use weave_tests::name_server::query;
 use weave_tests::policy::{apply, deny_egress, network_policy, report};
 use weave_tests::process::{LIMIT, wait_for};
 
-use super::outside::{METADATA, OTHER, SITE, Site, check_closed, plan, reach};
+use super::outside::{EgressFixture, METADATA, OTHER, SITE, check_closed, plan, reach};
 
 const DOCKER_DNS: &str = "127.0.0.11:53";
 
-/// Sends a query for a name from a container to every server that it could try, including each port of its loopback.
-fn ask_everywhere(site: &Site<'_>, container: &str, name: &str) -> Result<()> {
+/// Sends a query for a name from a container to every server that it could try, including each port
+/// of its loopback.
+fn ask_everywhere(site: &EgressFixture<'_>, container: &str, name: &str) -> Result<()> {
     netns::inside(container, || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         let mut servers = vec![
@@ -52,7 +53,7 @@ fn ask_everywhere(site: &Site<'_>, container: &str, name: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
     plan(2).test("pol-sandbox", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         let label = "--net=weave --cap-drop=NET_RAW --label=weave.egress=example.org:443,*.example.com:443,db:80";
         let first = site.engine.sh(&format!(
@@ -107,7 +108,8 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
     });
 }
 
-/// Returns policies that let the containers with this label `app` reach some domains, and nothing else.
+/// Returns policies that let the containers with this label `app` reach some domains, and nothing
+/// else.
 fn only_names(app: &str, domains: &[&str]) -> [Value; 2] {
     let subject =
         json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": app}}}});
@@ -124,7 +126,7 @@ fn only_names(app: &str, domains: &[&str]) -> [Value; 2] {
 #[ignore = "needs root"]
 fn a_new_rule_opens_earlier_lookups_unless_they_lead_to_the_host() {
     plan(1).test("pol-recall", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         host.sh("ip route add local 198.18.1.0/24 dev lo")?;
         let early = site.run(
@@ -150,7 +152,7 @@ fn a_new_rule_opens_earlier_lookups_unless_they_lead_to_the_host() {
 #[ignore = "needs root"]
 fn the_tools_take_a_name_for_what_the_source_gets() {
     plan(1).test("pol-search", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let _namesakes = ["wiki", "db", "cache"]
             .map(|name| site.run(name, "--net=weave"))
             .into_iter()
@@ -202,7 +204,8 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
         site.wait_printed("flows --denied short", &["short git.example.com 53/udp"])?;
         ensure!(!site.dns.has_seen("git.example.com"), "an unlisted name has left the host");
 
-        // Each client reaches only the server that it gets for the name `db`, which is never the container of that name.
+        // Each client reaches only the server that it gets for the name `db`, which is never the
+        // container of that name.
         site.engine.sh("docker network create side && weave-ctl network create own")?;
         let _on_bridge = site.run("on-bridge", "--net=side --network-alias=db")?;
         let _on_own = site.run("on-own", "--net=own --network-alias=db")?;
@@ -224,7 +227,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
 #[ignore = "needs root"]
 fn an_admin_denial_keeps_queries_on_the_host() {
     plan(1).test("pol-no-dns", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let subject = json!({"namespaces": {}});
         let deny_after = |accepted: Value| {
             let egress = json!([{"action": "Accept", "to": [accepted]}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
@@ -256,7 +259,7 @@ fn an_admin_denial_keeps_queries_on_the_host() {
 #[ignore = "needs root"]
 fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
     plan(2).test("pol-answers", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         let _db = site.run("db", "--net=weave")?;
         let _web = site.run("web", &format!("--net=weave --add-host=fixed.example.com:{SITE}"))?;
@@ -348,7 +351,7 @@ fn look_up_and_connect(socket: &UdpSocket, name: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
     plan(1).test("pol-names", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         apply(lab.admin()?, &only_names("quiet", &["*.example.com"]))?;
         let quiet = site.run("quiet", "--net=weave")?;
@@ -405,7 +408,7 @@ git clone -q http://other.example/repo/.git other || echo refused
 fn apt_and_git_work_in_a_sandbox() {
     plan(1).test("pol-apt-git", |lab| {
         ["apt-get", "git"].into_iter().try_for_each(need)?;
-        let mut site = Site::start(lab)?;
+        let mut site = EgressFixture::start(lab)?;
         site.servers.clear();
 
         let files = tempfile::tempdir()?;
@@ -452,7 +455,7 @@ fn apt_and_git_work_in_a_sandbox() {
 #[ignore = "needs root"]
 fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
     plan(1).test("pol-resolver", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let engine = &site.engine;
         let label = format!("--cap-drop=NET_RAW --label=weave.egress=example.org:443,db:80,{OTHER}:443");
         engine.sh(&format!("for job in 1 2 3; do docker run --rm --name job$job --net=weave {label} box sh -c 'echo | busybox nc example.org 443'; done"))?;

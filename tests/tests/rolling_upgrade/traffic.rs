@@ -1,4 +1,5 @@
-//! Traffic that runs through a whole upgrade: connections that must last, and datagrams that must not arrive.
+//! Traffic that runs through a whole upgrade: connections that must last, and datagrams that must
+//! not arrive.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -15,15 +16,15 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Threads that repeat a step until it fails, or until this value is dropped.
 #[derive(Default)]
-pub(super) struct Traffic(Vec<Flow>);
+pub(super) struct UpgradeTraffic(Vec<TrafficThread>);
 
-struct Flow {
+struct TrafficThread {
     name: String,
     steps: Arc<AtomicU64>,
     thread: Option<JoinHandle<Result<()>>>,
 }
 
-impl Traffic {
+impl UpgradeTraffic {
     fn repeat(&mut self, name: String, step: impl Fn() -> Result<()> + Send + 'static) {
         let steps = Arc::new(AtomicU64::new(0));
         let counter = Arc::downgrade(&steps);
@@ -36,7 +37,7 @@ impl Traffic {
             Ok(())
         });
 
-        self.0.push(Flow {
+        self.0.push(TrafficThread {
             name,
             steps,
             thread: Some(thread),
@@ -81,7 +82,7 @@ impl Traffic {
 
     /// Waits until each thread has made further steps. Fails if any has failed since its start.
     pub(super) fn check(&mut self) -> Result<()> {
-        for Flow {
+        for TrafficThread {
             name,
             steps,
             thread,

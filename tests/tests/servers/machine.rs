@@ -1,4 +1,5 @@
-//! Whole machine under qemu, which takes the place and the address of a lab's host. `xtask/src/vm/servers.rs` provides its files.
+//! Whole machine under qemu, which takes the place and the address of a lab's host.
+//! `xtask/src/vm/servers.rs` provides its files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
 use weave_tests::lab::{Host, target_dir};
-use weave_tests::process::{self, Background, Fatal, wait_for};
+use weave_tests::process::{self, BackgroundProcess, Fatal, wait_for};
 
 use crate::documents::scene::OUTSIDE;
 
@@ -17,12 +18,14 @@ const SLOW_LIMIT: Duration = Duration::from_mins(15);
 /// Without address randomisation, qemu translates a program once instead of at each start.
 const KERNEL_OPTIONS: &str = "root=/dev/vda rw console=ttyS0 quiet mitigations=off norandmaps nokaslr cryptomgr.notests \
                               no_timer_check init_on_alloc=0";
-/// Each machine has a link of its own, so all have the same MAC address, and the link-local address that follows from it.
+/// Each machine has a link of its own, so all have the same MAC address, and the link-local address
+/// that follows from it.
 const CARD: &str = "virtio-net-pci,netdev=lan,romfile=,mac=52:54:00:00:00:01";
 const SSH_CONFIG: &str = "HostName fe80::5054:ff:fe00:1%%lan\nUser root\nBatchMode yes\nLogLevel error\n\
     StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nConnectTimeout 20\nServerAliveInterval 30\n\
     ControlMaster auto\nControlPersist 600\nSetEnv LANG=C.UTF-8 TERM=dumb COMPOSE_ANSI=never\n";
-/// Script that bridges the host's interface to a TAP device, and prints its former address and gateway as options of the kernel.
+/// Script that bridges the host's interface to a TAP device, and prints its former address and
+/// gateway as options of the kernel.
 const HAND_OVER: &str = "
     set -- $(ip -4 -brief address show eth1); echo systemd.setenv=LAB_ADDRESS=$3
     set -- $(ip route show default); echo systemd.setenv=LAB_GATEWAY=$3
@@ -33,8 +36,9 @@ const HAND_OVER: &str = "
     ip link set tap master lan up";
 /// Script that stops the udev daemon of the initramfs, and prints a line if there was one.
 ///
-/// The initramfs's udev daemon sometimes misses the request to exit, as `udevadm` 257 doesn't wait for an answer. It then
-/// announces each new interface without applying any rule, so systemd-networkd doesn't see `85-weave.rules` in time.
+/// The initramfs's udev daemon sometimes misses the request to exit, as `udevadm` 257 doesn't wait
+/// for an answer. It then announces each new interface without applying any rule, so
+/// systemd-networkd doesn't see `85-weave.rules` in time.
 const STOP_STRAY_UDEV: &str = "pkill --echo --full 'systemd-udevd [-]-daemon' || [ $? = 1 ]";
 
 pub(super) fn prepared(name: &str) -> PathBuf {
@@ -42,17 +46,17 @@ pub(super) fn prepared(name: &str) -> PathBuf {
 }
 
 /// Machine that is switched off when this value is dropped.
-pub(super) struct Machine<'a> {
+pub(super) struct QemuMachine<'a> {
     pub(super) name: &'static str,
     host: &'a Host,
     suite: &'static str,
     addresses: String,
-    qemu: Option<Background>,
+    qemu: Option<BackgroundProcess>,
     /// Has the disk, the console's output and the configuration of SSH.
     directory: TempDir,
 }
 
-impl<'a> Machine<'a> {
+impl<'a> QemuMachine<'a> {
     /// Boots a fresh installation of a Debian suite.
     pub(super) fn boot(host: &'a Host, name: &'static str, suite: &'static str) -> Result<Self> {
         let directory = tempfile::tempdir_in("/var/tmp")?;
@@ -101,7 +105,7 @@ impl<'a> Machine<'a> {
         qemu.arg("-initrd")
             .arg(prepared(self.suite).join("initrd.img"));
 
-        let mut qemu = Background::start(qemu.args(["-append", &options]))?;
+        let mut qemu = BackgroundProcess::start(qemu.args(["-append", &options]))?;
         let booted = wait_for("the boot", SLOW_LIMIT, || {
             ensure!(qemu.is_running()?, Fatal(qemu.printed()?));
             self.sh("systemctl is-system-running --wait | grep -x 'running\\|degraded'")
@@ -160,7 +164,8 @@ impl<'a> Machine<'a> {
         process::run(self.command("sh")?.args(["-ec", script]), SLOW_LIMIT)?.ok()
     }
 
-    /// Copies the journal to `target/journal-SUITE-NAME.log`. The next stage would delete it from `target/servers`.
+    /// Copies the journal to `target/journal-SUITE-NAME.log`. The next stage would delete it from
+    /// `target/servers`.
     pub(super) fn save_journal(&self) -> Result<()> {
         let journal = self.sh("journalctl --output=short-precise --no-hostname")?;
         let file = target_dir().join(format!("journal-{}-{}.log", self.suite, self.name));

@@ -10,10 +10,11 @@ use weave_testkit::sample::Sample;
 use weave_tests::lab::Plan;
 
 /// Types of the BPF object, as bpftool prints them.
-struct Types(Vec<Value>);
+struct BtfTypes(Vec<Value>);
 
-impl Types {
-    /// Describes a type by the names, positions and sizes of its fields. A map's numbers are encoded as lengths of arrays.
+impl BtfTypes {
+    /// Describes a type by the names, positions and sizes of its fields. A map's numbers are
+    /// encoded as lengths of arrays.
     fn describe(&self, id: &Value) -> String {
         let Some(found) = self.0.iter().find(|btf_type| btf_type["id"] == *id) else {
             return "void".to_owned();
@@ -58,7 +59,7 @@ fn the_recorded_sample_of_the_pinned_maps_is_unchanged() {
         let mut dump: Value = host
             .sh("bpftool --json btf dump file $WEAVE_RUN_DIR/object")?
             .parse()?;
-        let types = Types(serde_json::from_value(dump["types"].take())?);
+        let types = BtfTypes(serde_json::from_value(dump["types"].take())?);
 
         let fast_path = format!("v{}", weave_common::MAP_VERSION);
         let policy = format!("policy-v{}", weave_common::policy::MAP_VERSION);

@@ -3,13 +3,13 @@
 use std::io;
 use std::net::{TcpListener, TcpStream};
 
-use weave_sockets::{Key, enable, listen_tcp, release};
+use weave_sockets::{SocketKey, enable, listen_tcp, release};
 
 #[test]
 fn a_socket_keeps_its_port_and_its_queue_until_it_is_released() {
     let inherited = TcpListener::bind("127.77.0.1:0").unwrap();
     let address = inherited.local_addr().unwrap();
-    enable(vec![(Key::Tcp(address), inherited.into())], || {});
+    enable(vec![(SocketKey::Tcp(address), inherited.into())], || {});
     let listen = || listen_tcp(address);
 
     let first = listen().unwrap();

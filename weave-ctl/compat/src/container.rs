@@ -1,4 +1,5 @@
-//! The container in which Weave Net's script runs its daemon, and the options that it has (cli.md 4.20). No I/O.
+//! The container in which Weave Net's script runs its daemon, and the options that it has (cli.md
+//! 4.20). No I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +24,7 @@ const LAYOUT: [&str; 3] = ["--host-root", "--datapath", DB_PREFIX];
 /// Container, as Docker describes it. It contains the password, so it doesn't implement `Debug`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Container {
+pub struct WeaveNetContainer {
     path: PathBuf,
     args: Vec<String>,
     state: Value,
@@ -41,7 +42,7 @@ struct Mount {
 
 /// Settings of the container, in the terms of the host.
 #[derive(Default)]
-pub struct Settings {
+pub struct MigratedSettings {
     /// Arguments for `weave launch`, which end with the peers.
     pub args: Vec<String>,
     /// Start of the state file's path.
@@ -52,7 +53,7 @@ pub struct Settings {
 
 /// Reason why weave can't take the place of a container.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unsuitable {
+pub enum UnsuitableContainer {
     #[error("it doesn't run Weave Net 2. Name the right one with --container")]
     OtherProgram,
     #[error("it doesn't use the host's network, so weave would listen on other addresses")]
@@ -61,7 +62,7 @@ pub enum Unsuitable {
     NotMounted(String),
 }
 
-impl Container {
+impl WeaveNetContainer {
     /// Returns whether Weave Net is running.
     #[must_use]
     pub fn is_running(&self) -> bool {
@@ -80,13 +81,14 @@ impl Container {
     /// Returns the settings with which weave takes the container's place.
     ///
     /// # Errors
-    /// If the container does not run Weave Net 2, has its own network, or uses a file that is not on the host.
-    pub fn settings(&self) -> Result<Settings, Unsuitable> {
+    /// If the container does not run Weave Net 2, has its own network, or uses a file that is not
+    /// on the host.
+    pub fn settings(&self) -> Result<MigratedSettings, UnsuitableContainer> {
         if !self.path.ends_with("weaver") {
-            return Err(Unsuitable::OtherProgram);
+            return Err(UnsuitableContainer::OtherProgram);
         }
         if self.host_config["NetworkMode"] != "host" {
-            return Err(Unsuitable::OwnNetwork);
+            return Err(UnsuitableContainer::OwnNetwork);
         }
 
         let mut settings = self.docker_settings();
@@ -117,8 +119,8 @@ impl Container {
     }
 
     /// Returns the settings that correspond to the options of `docker run`.
-    fn docker_settings(&self) -> Settings {
-        let mut settings = Settings::default();
+    fn docker_settings(&self) -> MigratedSettings {
+        let mut settings = MigratedSettings::default();
         if matches!(
             self.host_config["RestartPolicy"]["Name"].as_str(),
             Some("" | "no")
@@ -146,7 +148,7 @@ impl Container {
     }
 
     /// Returns the host's path of a file in the container.
-    fn on_host(&self, path: &str) -> Result<String, Unsuitable> {
+    fn on_host(&self, path: &str) -> Result<String, UnsuitableContainer> {
         // Docker gives the container a copy of the host's resolv.conf.
         if matches!(path, "" | "/etc/resolv.conf") {
             return Ok(path.to_owned());
@@ -157,7 +159,8 @@ impl Container {
             Some((&mount.source, rest))
         });
         let innermost = containing.min_by_key(|(_, rest)| rest.components().count());
-        let (source, rest) = innermost.ok_or_else(|| Unsuitable::NotMounted(path.to_owned()))?;
+        let (source, rest) =
+            innermost.ok_or_else(|| UnsuitableContainer::NotMounted(path.to_owned()))?;
 
         Ok(PathBuf::from_iter(source.iter().chain(rest))
             .display()
@@ -170,7 +173,7 @@ impl Container {
 mod tests {
     use super::*;
 
-    fn recorded() -> Container {
+    fn recorded() -> WeaveNetContainer {
         serde_json::from_str(include_str!("../../../tests/data/weave-net/container.json")).unwrap()
     }
 
@@ -182,7 +185,7 @@ mod tests {
             .insert(0, "--tlskey=/home/weave/tls/key.pem".to_owned());
         assert!(matches!(
             container.settings(),
-            Err(Unsuitable::NotMounted(_))
+            Err(UnsuitableContainer::NotMounted(_))
         ));
         container.mounts.push(Mount {
             source: "/root/proxy.key".into(),

@@ -1,6 +1,7 @@
 //! Weave Net flags that have no counterpart here, but that existing scripts may pass.
 //!
-//! Flags that ask for a missing feature are refused; flags that make no difference only cause a warning.
+//! Flags that ask for a missing feature are refused; flags that make no difference only cause a
+//! warning.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -92,7 +93,7 @@ const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
 
 /// Result of the search for such flags on the command line.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct LegacyFlagFindings {
     /// Warnings about flags that make no difference.
     pub notes: Vec<String>,
     /// Reasons to refuse the launch, one on each line.
@@ -125,13 +126,14 @@ pub fn with_other_flags(command: Command) -> Command {
         .args_override_self(true)
 }
 
-/// Parses `--datapath`, for which Weave Net 2 takes the name of a device. [`find`] discards such a value.
+/// Parses `--datapath`, for which Weave Net 2 takes the name of a device. [`find`] discards such a
+/// value.
 fn datapath_or_device(text: &str) -> Result<DatapathChoice, Infallible> {
     Ok(DatapathChoice::from_str(text, false).unwrap_or(DatapathChoice::Auto))
 }
 
 /// Finds the flags among the parsed arguments, and removes values without effect from `layer`.
-pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
+pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> LegacyFlagFindings {
     let mut notes = Vec::new();
     let mut refusals = Vec::new();
 
@@ -173,5 +175,5 @@ pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
     }
 
     let refused = (!refusals.is_empty()).then(|| refusals.join("\n"));
-    Found { notes, refused }
+    LegacyFlagFindings { notes, refused }
 }

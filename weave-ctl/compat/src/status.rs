@@ -1,6 +1,7 @@
 //! Text of `/status` and its subpages (cli.md 4.12), rendered from the report.
 //!
-//! `Page` selects the page. `Layout` selects either Weave Net's fixed columns, which scripts parse, or columns that are aligned for a terminal.
+//! `StatusPage` selects the page. `PageLayout` selects either Weave Net's fixed columns, which
+//! scripts parse, or columns that are aligned for a terminal.
 
 mod connections;
 mod services;
@@ -18,7 +19,7 @@ use weave_types::units;
 
 /// Column widths of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Layout {
+pub enum PageLayout {
     /// Exactly Weave Net's format, apart from weave's additions.
     Fixed,
     /// Adapted to the contents, for a terminal.
@@ -27,7 +28,7 @@ pub enum Layout {
 
 /// Status page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Page {
+pub enum StatusPage {
     /// `/status`
     Summary,
     /// `/status/targets`
@@ -42,13 +43,13 @@ pub enum Page {
     Ipam,
 }
 
-/// Lists the targets as the user gave them, so that scripts can pass them to `weave forget`. For people, adds why a
-/// target has no address.
-fn targets(router: &Router, layout: Layout) -> String {
+/// Lists the targets as the user gave them, so that scripts can pass them to `weave forget`. For
+/// people, adds why a target has no address.
+fn targets(router: &Router, layout: PageLayout) -> String {
     let mut out = String::new();
     for target in &router.targets {
         out += &match router.unresolved.get(target) {
-            Some(why) if layout == Layout::Aligned => {
+            Some(why) if layout == PageLayout::Aligned => {
                 let why = why.as_deref().unwrap_or("being looked up");
                 format!("{target} ({why}, trying again)\n")
             }
@@ -238,7 +239,8 @@ fn router(out: &mut String, report: &Report) {
     }
 }
 
-/// A password encrypts no traffic of containers if all addresses are trusted, as they are by default on Kubernetes.
+/// A password encrypts no traffic of containers if all addresses are trusted, as they are by
+/// default on Kubernetes.
 fn encryption(is_on: bool, trusted_subnets: &[String]) -> &'static str {
     let trusts_all = ["0.0.0.0/0", "::/0"]
         .into_iter()
@@ -437,16 +439,17 @@ fn arrow(outbound: bool) -> &'static str {
     if outbound { "->" } else { "<-" }
 }
 
-/// Returns the width of a column: `min_width` as in Weave Net, or in the aligned layout as wide as the texts.
-fn width<'a>(min_width: usize, layout: Layout, texts: impl Iterator<Item = &'a str>) -> usize {
-    if layout == Layout::Fixed {
+/// Returns the width of a column: `min_width` as in Weave Net, or in the aligned layout as wide as
+/// the texts.
+fn width<'a>(min_width: usize, layout: PageLayout, texts: impl Iterator<Item = &'a str>) -> usize {
+    if layout == PageLayout::Fixed {
         return min_width;
     }
     let widest = texts.map(|text| text.chars().count()).max();
     widest.unwrap_or(0).max(min_width)
 }
 
-fn peers(report: &Report, layout: Layout) -> String {
+fn peers(report: &Report, layout: PageLayout) -> String {
     let mut out = String::new();
 
     let links: Vec<_> = report
@@ -483,11 +486,11 @@ fn peers(report: &Report, layout: Layout) -> String {
     out
 }
 
-fn dns(dns: &Dns, router: &Router, layout: Layout) -> String {
+fn dns(dns: &Dns, router: &Router, layout: PageLayout) -> String {
     let suffix = format!(".{}", dns.domain);
     let live = dns.entries.iter().filter(|e| e.tombstone == 0);
 
-    if layout == Layout::Aligned {
+    if layout == PageLayout::Aligned {
         return weave_types::table::render(
             ["NAME", "ADDRESS", "CONTAINER", "HOST"],
             live.map(|entry| dns_row(entry, &suffix, router)),
@@ -543,14 +546,14 @@ fn dns_row(entry: &DnsEntry, suffix: &str, router: &Router) -> [String; 4] {
 }
 
 /// Part of the address ring that one peer owns.
-pub struct Share<'a> {
+pub struct RingShare<'a> {
     pub peer: &'a str,
     pub nickname: &'a str,
     pub known: bool,
     pub addresses: u64,
 }
 
-impl Share<'_> {
+impl RingShare<'_> {
     /// Returns the percentage of the whole range.
     pub(crate) fn percent(&self, ipam: &Ipam) -> f64 {
         #[allow(clippy::cast_precision_loss)] // a percentage with one decimal
@@ -560,12 +563,12 @@ impl Share<'_> {
 }
 
 /// Returns the number of addresses per owner, this peer first.
-pub fn shares<'a>(ipam: &'a Ipam, ours: &str) -> Vec<Share<'a>> {
-    let mut shares: Vec<Share<'_>> = Vec::new();
+pub fn shares<'a>(ipam: &'a Ipam, ours: &str) -> Vec<RingShare<'a>> {
+    let mut shares: Vec<RingShare<'_>> = Vec::new();
     for entry in &ipam.entries {
         match shares.iter_mut().find(|s| s.peer == entry.peer) {
             Some(share) => share.addresses += entry.size,
-            None => shares.push(Share {
+            None => shares.push(RingShare {
                 peer: &entry.peer,
                 nickname: &entry.nickname,
                 known: entry.is_known_peer,
@@ -582,7 +585,7 @@ fn owner_label(peer: &str, nickname: &str) -> String {
     format!("{peer}({nickname})")
 }
 
-fn ipam(ipam: &Ipam, ours: &str, layout: Layout) -> String {
+fn ipam(ipam: &Ipam, ours: &str, layout: PageLayout) -> String {
     let shares = shares(ipam, ours);
     let owners: Vec<String> = shares
         .iter()

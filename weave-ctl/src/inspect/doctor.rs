@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 use weave_doctor::Severity;
 use weave_doctor::text::HEADINGS;
-use weave_inspect::causes::Cause;
+use weave_inspect::causes::RootCause;
 use weave_inspect::merge::some_of;
 use weave_inspect::messages::{ClusterView, PathKind, Silence, Wanted};
 
@@ -30,7 +30,8 @@ const MAX_MATRIX: usize = 32;
 /// Number of findings of one kind that are described. The others are counted.
 const MAX_OF_A_KIND: usize = 3;
 
-/// Exits with 1 if any host has a problem or a warning, and else with 2 if one could not be checked completely.
+/// Exits with 1 if any host has a problem or a warning, and else with 2 if one could not be checked
+/// completely.
 pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     let wanted = Wanted {
         doctor: true,
@@ -106,7 +107,7 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
 }
 
 /// Describes the first findings of each kind.
-fn describe_all<'a>(causes: impl Iterator<Item = &'a Cause>) -> String {
+fn describe_all<'a>(causes: impl Iterator<Item = &'a RootCause>) -> String {
     let mut counts = BTreeMap::<&str, usize>::new();
     let mut text = String::new();
 
@@ -131,7 +132,7 @@ fn describe_all<'a>(causes: impl Iterator<Item = &'a Cause>) -> String {
     text
 }
 
-fn describe(cause: &Cause) -> String {
+fn describe(cause: &RootCause) -> String {
     let finding = &cause.finding;
     let mut text = wrapped("  ", &format!("{}: {}", finding.id, finding.what));
     text += &wrapped("     on: ", &some_of(&cause.hosts));
@@ -192,7 +193,8 @@ fn sign(path: Option<PathKind>) -> char {
         .map_or('?', |(_, sign)| *sign)
 }
 
-/// Returns a row for each host that has answered, and a column for each host. Many hosts need several blocks.
+/// Returns a row for each host that has answered, and a column for each host. Many hosts need
+/// several blocks.
 fn matrix(view: &ClusterView) -> String {
     let all: Vec<_> = (1..).zip(view.names()).collect();
     let longest = view

@@ -1,6 +1,8 @@
 //! `weave flows` and `weave policy suggest`.
 //!
-//! Both commands query all hosts for the flows that they have counted. `flows` prints them as a table, or follows new ones. `policy suggest` turns them into policies that allow exactly the connections that were seen.
+//! Both commands query all hosts for the flows that they have counted. `flows` prints them as a
+//! table, or follows new ones. `policy suggest` turns them into policies that allow exactly the
+//! connections that were seen.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,7 +14,7 @@ use weave_inspect::KEPT;
 use weave_inspect::messages::{ClusterView, End, FlowAggregate, Kind, Wanted};
 use weave_types::units;
 
-use super::picture::{INTERVAL, Watcher};
+use super::picture::{ClusterWatcher, INTERVAL};
 use super::{names, print_json, query_cluster, warn, wrapped};
 use crate::terminal::Terminal;
 use crate::{Env, Failure, Outcome, note, out, try_out};
@@ -162,7 +164,8 @@ fn warn_once(said: &mut BTreeSet<String>, texts: Vec<String>) {
     }
 }
 
-/// Describes the new traffic of one flow for `flows -f`. `time` is a timestamp in the format of the log.
+/// Describes the new traffic of one flow for `flows -f`. `time` is a timestamp in the format of the
+/// log.
 fn traffic_line(aggregate: &FlowAggregate, time: &str) -> String {
     let lead = format!(
         "{} {:<8} ",
@@ -180,7 +183,7 @@ fn traffic_line(aggregate: &FlowAggregate, time: &str) -> String {
 }
 
 async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
-    let mut watcher = Watcher::new(env.client());
+    let mut watcher = ClusterWatcher::new(env.client());
     let colour = Terminal::from_process().colour;
     let mut explained = BTreeSet::new();
     let mut said = BTreeSet::new();
@@ -249,7 +252,8 @@ fn server_at<'a>(view: &'a ClusterView, address: &SocketAddr) -> Option<(&'a End
     Some((&view.holder(address.ip())?.end, address.port()))
 }
 
-/// Returns whether a flow shows that a client other than a container has used this port of a server.
+/// Returns whether a flow shows that a client other than a container has used this port of a
+/// server.
 fn is_from_outside(flow: &FlowAggregate, server: &End, port: u16) -> bool {
     let is_used = !flow.denied && flow.answered && !flow.is_only_probed();
 
@@ -282,7 +286,8 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
         bail!("There is no container{place}: see 'weave ls'.");
     }
 
-    // Skip the containers of hosts that don't count flows, because a policy would deny their own connections.
+    // Skip the containers of hosts that don't count flows, because a policy would deny their own
+    // connections.
     let counting: Vec<_> = view
         .hosts
         .iter()

@@ -5,7 +5,7 @@ use weave_api_types::hosts::{Cluster, Host, LeaseStatus};
 use weave_client::output::progress;
 use weave_client::within;
 use weave_doctor::Severity;
-use weave_inspect::hosts::{self, Path, Row};
+use weave_inspect::hosts::{self, HostPath, HostRow};
 use weave_inspect::messages::{ClusterView, Wanted};
 use weave_types::{table, units};
 
@@ -44,7 +44,8 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     }
 
     let mut rows = hosts::list(&report, &ClusterView::default());
-    // Only neighbours announce their version. The others have to be asked, which needs more privileges.
+    // Only neighbours announce their version. The others have to be asked, which needs more
+    // privileges.
     if !report.router.indirect_peers.is_empty() || !report.router.idle_peers.is_empty() {
         match query_cluster(&client, Wanted::default()).await {
             Ok(view) => rows = hosts::list(&report, &view),
@@ -123,13 +124,15 @@ json!({"name": host.nick_name, "role": host.role, "projects": host.projects, "gr
     Ok(())
 }
 
-fn severity(row: &Row) -> Severity {
+fn severity(row: &HostRow) -> Severity {
     match row.path {
-        Path::Blocked | Path::Down => Severity::Problem,
-        Path::Relayed | Path::SleeveOverTcp => Severity::Warning,
-        Path::ThisHost | Path::Fastdp | Path::Sleeve | Path::Idle | Path::Excluded => {
-            Severity::Note
-        }
+        HostPath::Blocked | HostPath::Down => Severity::Problem,
+        HostPath::Relayed | HostPath::SleeveOverTcp => Severity::Warning,
+        HostPath::ThisHost
+        | HostPath::Fastdp
+        | HostPath::Sleeve
+        | HostPath::Idle
+        | HostPath::Excluded => Severity::Note,
     }
 }
 
@@ -152,7 +155,7 @@ fn grant_cells(host: &Host) -> [String; 4] {
     ]
 }
 
-fn key_cells(row: &Row) -> [String; 4] {
+fn key_cells(row: &HostRow) -> [String; 4] {
     let key = row.key.as_ref().and_then(|key| key.get(..16));
     [
         row.name.clone(),
@@ -162,20 +165,20 @@ fn key_cells(row: &Row) -> [String; 4] {
     ]
 }
 
-fn path_cells(row: &Row) -> [String; 6] {
+fn path_cells(row: &HostRow) -> [String; 6] {
     let path = match row.path {
-        Path::ThisHost => "this host",
-        Path::Fastdp => "fastdp",
-        Path::Sleeve => "sleeve",
-        Path::SleeveOverTcp => "sleeve/tcp",
-        Path::Relayed => &format!("via {}", or_dash(row.via.as_ref())),
-        Path::Idle => "idle",
-        Path::Blocked => "blocked",
-        Path::Down => &format!(
+        HostPath::ThisHost => "this host",
+        HostPath::Fastdp => "fastdp",
+        HostPath::Sleeve => "sleeve",
+        HostPath::SleeveOverTcp => "sleeve/tcp",
+        HostPath::Relayed => &format!("via {}", or_dash(row.via.as_ref())),
+        HostPath::Idle => "idle",
+        HostPath::Blocked => "blocked",
+        HostPath::Down => &format!(
             "down {}",
             row.down_seconds.map(units::duration).unwrap_or_default()
         ),
-        Path::Excluded => "-",
+        HostPath::Excluded => "-",
     };
     let remark = if row.encrypted == Some(false) {
         " (unencrypted)"

@@ -14,7 +14,7 @@ use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
-use super::picture::{INTERVAL, Watcher};
+use super::picture::{ClusterWatcher, INTERVAL};
 use super::{print_json, warn};
 use crate::{Env, Failure, Outcome, note, out};
 
@@ -71,7 +71,7 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
 }
 
 pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
-    let mut watcher = Watcher::new(env.client()).with_states();
+    let mut watcher = ClusterWatcher::new(env.client()).with_states();
     if args.json {
         return print_json(&watcher.settled().await?.to_json());
     }

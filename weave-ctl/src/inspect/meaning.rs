@@ -1,5 +1,5 @@
-//! Name resolution for the destination of `ping` and `policy check`. The result depends on the source's networks, links, search
-//! list and `/etc/hosts`, so the lookup runs in that container.
+//! Name resolution for the destination of `ping` and `policy check`. The result depends on the
+//! source's networks, links, search list and `/etc/hosts`, so the lookup runs in that container.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use weave_inspect::messages::{
 use weave_types::hostname::Hostname;
 
 use super::{TIMEOUT, call};
-use crate::client::Client;
+use crate::client::DaemonClient;
 use crate::note;
 use crate::terminal::with_progress;
 
@@ -19,14 +19,15 @@ use crate::terminal::with_progress;
 const CONCURRENCY: usize = 4;
 
 /// What the name of a destination resolves to for a group of sources.
-pub(super) struct Meaning {
+pub(super) struct ResolvedDestination {
     /// Name or address to test.
     pub(super) text: String,
-    /// Containers that the sources get for it; none if `text` is to be resolved like any name on the command line.
+    /// Containers that the sources get for it; none if `text` is to be resolved like any name on
+    /// the command line.
     pub(super) servers: Vec<Container>,
 }
 
-impl Meaning {
+impl ResolvedDestination {
     pub(super) fn literal(text: impl ToString) -> Self {
         Self {
             text: text.to_string(),
@@ -41,18 +42,20 @@ impl Meaning {
     }
 }
 
-/// Groups sources by the destination that `text` is for them, and tells the user where that is not the obvious one.
+/// Groups sources by the destination that `text` is for them, and tells the user where that is not
+/// the obvious one.
 pub(super) async fn group_by_meaning(
-    client: &Client,
+    client: &DaemonClient,
     view: &ClusterView,
     sources: Vec<Container>,
     text: &str,
-) -> Vec<(Meaning, Vec<Container>)> {
+) -> Vec<(ResolvedDestination, Vec<Container>)> {
     if !depends_on_source(view, text) {
-        return vec![(Meaning::literal(text), sources)];
+        return vec![(ResolvedDestination::literal(text), sources)];
     }
 
-    // Replicas on one host have the same settings, but Docker copies the search domains of each host.
+    // Replicas on one host have the same settings, but Docker copies the search domains of each
+    // host.
     let mut by_host = BTreeMap::<String, Vec<Container>>::new();
     for source in sources {
         by_host.entry(source.host.clone()).or_default().push(source);
@@ -69,11 +72,11 @@ pub(super) async fn group_by_meaning(
         .buffered(CONCURRENCY);
     let answers: Vec<_> = with_progress(Some("Looking up the name ..."), answers.collect()).await;
 
-    let mut groups = Vec::<(Meaning, Vec<Container>)>::new();
+    let mut groups = Vec::<(ResolvedDestination, Vec<Container>)>::new();
     for (result, replicas) in answers {
         let (meaning, remark) = match result.zip(replicas.first()) {
             Some((result, source)) => interpret(view, source, text, result),
-            None => (Meaning::literal(text), None),
+            None => (ResolvedDestination::literal(text), None),
         };
 
         if let Some((_, group)) = groups.iter_mut().find(|(known, _)| known.is_same(&meaning)) {
@@ -90,16 +93,18 @@ pub(super) async fn group_by_meaning(
     groups
 }
 
-/// Returns whether a program would look `text` up. The names of hosts, and those in Kubernetes, have rules of their own.
+/// Returns whether a program would look `text` up. The names of hosts, and those in Kubernetes,
+/// have rules of their own.
 fn depends_on_source(view: &ClusterView, text: &str) -> bool {
     let is_name = text.parse::<Hostname>().is_ok() && text.parse::<IpAddr>().is_err();
     let is_host = view.host_called(text).is_some() && view.containers_called(text).is_empty();
     is_name && !is_host && view.kubernetes.is_none()
 }
 
-/// Has the host of `source` look a name up. Returns the result or the reason of a failure; `None` if the host can't try.
+/// Has the host of `source` look a name up. Returns the result or the reason of a failure; `None`
+/// if the host can't try.
 async fn look_up(
-    client: &Client,
+    client: &DaemonClient,
     view: &ClusterView,
     source: &Container,
     text: &str,
@@ -138,7 +143,7 @@ fn interpret(
     source: &Container,
     text: &str,
     result: Result<Found, String>,
-) -> (Meaning, Option<String>) {
+) -> (ResolvedDestination, Option<String>) {
     let who = format!("{} on {}", source.end, source.host);
     let namesakes = view.containers_called(text);
     let found = result.as_ref().ok();
@@ -157,13 +162,13 @@ fn interpret(
             _ if text.contains('.') => None,
             _ => why.map(|why| format!("{who} can't look up {text}{why}.")),
         };
-        return (Meaning::literal(text), remark);
+        return (ResolvedDestination::literal(text), remark);
     };
 
     let servers = view.containers_behind(text, &found.addresses);
     if !servers.is_empty() {
         let text = text.to_owned();
-        return (Meaning { text, servers }, None);
+        return (ResolvedDestination { text, servers }, None);
     }
 
     let is_as_written = found
@@ -171,12 +176,12 @@ fn interpret(
         .as_ref()
         .is_none_or(|name| name.eq_ignore_ascii_case(text.trim_end_matches('.')));
     if namesakes.is_empty() && is_as_written {
-        return (Meaning::literal(text), None);
+        return (ResolvedDestination::literal(text), None);
     }
 
     let meaning = match found.name.as_ref().filter(|name| name.contains('.')) {
-        Some(name) => Meaning::literal(format!("{name}.")),
-        None => Meaning::literal(address),
+        Some(name) => ResolvedDestination::literal(format!("{name}.")),
+        None => ResolvedDestination::literal(address),
     };
     if meaning.text.eq_ignore_ascii_case(text) {
         return (meaning, None);

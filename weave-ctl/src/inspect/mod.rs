@@ -1,4 +1,5 @@
-//! Commands that show the whole cluster (control.md 9): `hosts`, `ls`, `ping`, `flows`, `top`, `map`, `doctor --all`, `policy suggest`.
+//! Commands that show the whole cluster (control.md 9): `hosts`, `ls`, `ping`, `flows`, `top`,
+//! `map`, `doctor --all`, `policy suggest`.
 
 mod doctor;
 mod flows;
@@ -18,14 +19,14 @@ pub(super) use flows::{FlowsArgs, SuggestArgs, flows, suggest};
 pub(super) use hosts::{HostsArgs, hosts};
 pub(super) use ls::{LsArgs, ls};
 pub(super) use map::{MapArgs, map};
-pub(super) use names::{Resolver, destination};
+pub(super) use names::{ClusterNameResolver, destination};
 pub(super) use ping::{PingArgs, ping};
 pub(super) use top::{TopArgs, top};
 use weave_api_types::v1::{ErrorCode, Operation};
 use weave_client::within;
 use weave_inspect::messages::{ClusterView, Wanted};
 
-use super::client::Client;
+use super::client::DaemonClient;
 use super::terminal::{READ_TIMEOUT, Terminal};
 use super::{Failure, Outcome, note, out};
 
@@ -33,7 +34,7 @@ use super::{Failure, Outcome, note, out};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(35);
 
 async fn call<O: Operation>(
-    client: &Client,
+    client: &DaemonClient,
     request: &O,
     limit: Duration,
 ) -> Result<O::Response, Failure> {
@@ -46,7 +47,10 @@ async fn call<O: Operation>(
     })
 }
 
-pub(super) async fn query_cluster(client: &Client, wanted: Wanted) -> Result<ClusterView, Failure> {
+pub(super) async fn query_cluster(
+    client: &DaemonClient,
+    wanted: Wanted,
+) -> Result<ClusterView, Failure> {
     let limit = if wanted.doctor { TIMEOUT } else { READ_TIMEOUT };
     let message = (!wanted.watch).then_some("Waiting for the other hosts ...");
     super::terminal::with_progress(message, call(client, &wanted, limit)).await

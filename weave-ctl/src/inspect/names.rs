@@ -1,6 +1,9 @@
-//! Names on the command line. All reading commands resolve them here, by the rules of [`weave_inspect::resolve`].
+//! Names on the command line. All reading commands resolve them here, by the rules of
+//! [`weave_inspect::resolve`].
 //!
-//! A `Resolver` turns the names of containers, services and hosts into addresses, and a pair of names into the connections between their replicas. It queries the cluster only when a name needs that, and at most once.
+//! A `ClusterNameResolver` turns the names of containers, services and hosts into addresses, and a
+//! pair of names into the connections between their replicas. It queries the cluster only when a
+//! name needs that, and at most once.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,18 +11,19 @@ use std::time::Duration;
 use weave_api_types::v1::policy::CheckConnection;
 use weave_client::within;
 use weave_inspect::messages::{ClusterView, Container, Kind, Wanted};
-use weave_inspect::resolve::Unresolved;
-use weave_inspect::services::{Broken, Call};
+use weave_inspect::resolve::UnresolvedName;
+use weave_inspect::services::{BrokenService, ServiceCall};
 use weave_policy::workload::Port;
 
-use super::meaning::{Meaning, group_by_meaning};
+use super::meaning::{ResolvedDestination, group_by_meaning};
 use crate::{Env, Failure, container, note};
 
 /// Time limit for a lookup without which a command still works.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest number of pairs of replicas that are all checked.
 const MAX_PAIRS: usize = 256;
-/// Advice for a host that is named, but isn't on the weave network. Rules may treat each of its other addresses differently.
+/// Advice for a host that is named, but isn't on the weave network. Rules may treat each of its
+/// other addresses differently.
 pub(super) const USE_HOST_ADDRESS: &str = "give one of the host's own addresses instead of its name; 'ip address' on that host shows them";
 
 /// Removes the brackets around an IPv6 address.
@@ -41,7 +45,8 @@ pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure>
     }
 }
 
-/// Replaces a name that only this host can look up, such as `pid:N` or the path of a namespace, with the container's address.
+/// Replaces a name that only this host can look up, such as `pid:N` or the path of a namespace,
+/// with the container's address.
 pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> String {
     if text.parse::<IpAddr>().is_ok()
         || view.host_called(text).is_some()
@@ -65,18 +70,18 @@ pub(super) fn unknown(name: &str) -> Failure {
 }
 
 /// Resolves names for commands that otherwise need no cluster query. It makes at most one.
-pub(crate) struct Resolver<'a> {
+pub(crate) struct ClusterNameResolver<'a> {
     env: &'a Env,
     view: Option<Result<ClusterView, Failure>>,
 }
 
-impl<'a> Resolver<'a> {
+impl<'a> ClusterNameResolver<'a> {
     pub(crate) fn new(env: &'a Env) -> Self {
         Self { env, view: None }
     }
 
-    /// Returns the address of the container or host that a name means. An unknown name is returned unchanged, because network
-    /// policy may still know it from a host that is down.
+    /// Returns the address of the container or host that a name means. An unknown name is returned
+    /// unchanged, because network policy may still know it from a host that is down.
     pub(crate) async fn address(&mut self, text: String) -> Result<String, Failure> {
         let found = self.resolve(&text, None).await?;
         let Some(first) = found.first() else {
@@ -94,8 +99,9 @@ impl<'a> Resolver<'a> {
         Ok(first.addresses.first().map_or(text, IpAddr::to_string))
     }
 
-    /// As [`Self::address`], for the connections between the replicas of two names. The addresses of each are of one network
-    /// and one family if possible. A Kubernetes Service stands for its backends.
+    /// As [`Self::address`], for the connections between the replicas of two names. The addresses
+    /// of each are of one network and one family if possible. A Kubernetes Service stands for its
+    /// backends.
     pub(crate) async fn connections(
         &mut self,
         from: &str,
@@ -107,7 +113,7 @@ impl<'a> Resolver<'a> {
         // The daemon follows a ClusterIP itself.
         if to.parse::<IpAddr>().is_ok() {
             return self
-                .connections_to((from, &clients), Meaning::literal(to), port)
+                .connections_to((from, &clients), ResolvedDestination::literal(to), port)
                 .await;
         }
 
@@ -136,11 +142,11 @@ impl<'a> Resolver<'a> {
     async fn connections_to(
         &mut self,
         (from, clients): (&str, &[Container]),
-        meaning: Meaning,
+        meaning: ResolvedDestination,
         port: Port,
     ) -> Result<Vec<CheckConnection>, Failure> {
         let near = clients.first().map(|client| client.end.namespace.as_str());
-        let Meaning {
+        let ResolvedDestination {
             text: to,
             mut servers,
         } = meaning;
@@ -164,7 +170,8 @@ impl<'a> Resolver<'a> {
         view.as_ref().map_err(Failure::clone)
     }
 
-    /// Returns the replicas that have a name, or one container without addresses if the name is unknown.
+    /// Returns the replicas that have a name, or one container without addresses if the name is
+    /// unknown.
     async fn resolve(&mut self, text: &str, near: Option<&str>) -> Result<Vec<Container>, Failure> {
         if let Ok(address) = text.parse() {
             return Ok(vec![at_address(address)]);
@@ -174,8 +181,8 @@ impl<'a> Resolver<'a> {
         let view = self.view().await?;
         let found = match view.resolve(&canonical(text, view, env).await, near) {
             Ok(found) => found,
-            Err(Unresolved::Unknown) => return Ok(vec![Container::default()]),
-            Err(Unresolved::Ambiguous(names)) => {
+            Err(UnresolvedName::Unknown) => return Ok(vec![Container::default()]),
+            Err(UnresolvedName::Ambiguous(names)) => {
                 bail!("{text} is ambiguous: write {}", names.join(" or "))
             }
         };
@@ -199,7 +206,8 @@ impl<'a> Resolver<'a> {
         Ok(found)
     }
 
-    /// Returns the IDs of this host's containers that a name means; none if the daemon does not answer promptly.
+    /// Returns the IDs of this host's containers that a name means; none if the daemon does not
+    /// answer promptly.
     pub(crate) async fn local_ids(&mut self, text: &str) -> Vec<String> {
         if self.view.is_none() {
             let client = self.env.client().without_waiting();
@@ -242,7 +250,8 @@ fn connection(
     }
 }
 
-/// Returns the first of `own` addresses whose family the other end has too, or else the first one. Without any, returns the `name`.
+/// Returns the first of `own` addresses whose family the other end has too, or else the first one.
+/// Without any, returns the `name`.
 fn choose_address(own: &[IpAddr], others: &[IpAddr], name: &str) -> String {
     own.iter()
         .find(|address| {
@@ -254,13 +263,14 @@ fn choose_address(own: &[IpAddr], others: &[IpAddr], name: &str) -> String {
         .map_or_else(|| name.to_owned(), IpAddr::to_string)
 }
 
-/// Returns the connections to the backends of a Kubernetes Service. Beyond [`MAX_PAIRS`], each further client gets only one.
+/// Returns the connections to the backends of a Kubernetes Service. Beyond [`MAX_PAIRS`], each
+/// further client gets only one.
 fn to_backends(
     view: &ClusterView,
-    call: &Call,
+    call: &ServiceCall,
     (from, clients): (&str, &[Container]),
     port: Port,
-) -> Result<Vec<CheckConnection>, Broken> {
+) -> Result<Vec<CheckConnection>, BrokenService> {
     let mut all = Vec::new();
 
     for client in clients {
@@ -292,7 +302,8 @@ fn at_address(address: IpAddr) -> Container {
     }
 }
 
-/// Returns all pairs. Beyond [`MAX_PAIRS`], each replica is paired only with the first of the other side.
+/// Returns all pairs. Beyond [`MAX_PAIRS`], each replica is paired only with the first of the other
+/// side.
 fn pairs<'a, C, S>(clients: &'a [C], servers: &'a [S]) -> Vec<(&'a C, &'a S)> {
     let is_small = clients.len().saturating_mul(servers.len()) <= MAX_PAIRS;
     let mut pairs = Vec::new();

@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use weave_inspect::merge::{Key, summed};
+use weave_inspect::merge::{FlowAggregateKey, summed};
 use weave_inspect::messages::{ClusterView, End, FlowAggregate, Wanted};
 
 use crate::Failure;
-use crate::client::Client;
+use crate::client::DaemonClient;
 
 /// Interval between queries.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) struct Watcher {
-    client: Client,
+pub(super) struct ClusterWatcher {
+    client: DaemonClient,
     wanted: Wanted,
     /// Time and aggregates of the previous cluster query.
-    earlier: Option<(Instant, BTreeMap<Key, FlowAggregate>)>,
+    earlier: Option<(Instant, BTreeMap<FlowAggregateKey, FlowAggregate>)>,
 }
 
-pub(super) struct Picture {
+pub(super) struct ClusterSnapshot {
     pub(super) view: ClusterView,
     /// Aggregates that have grown, with the counts since the previous cluster query.
     pub(super) new: Vec<FlowAggregate>,
@@ -28,8 +28,8 @@ pub(super) struct Picture {
     pub(super) services: Vec<(FlowAggregate, [f64; 2])>,
 }
 
-impl Watcher {
-    pub(super) fn new(client: Client) -> Self {
+impl ClusterWatcher {
+    pub(super) fn new(client: DaemonClient) -> Self {
         Self {
             client,
             wanted: Wanted {
@@ -46,7 +46,7 @@ impl Watcher {
         self
     }
 
-    pub(super) async fn next(&mut self) -> Result<Picture, Failure> {
+    pub(super) async fn next(&mut self) -> Result<ClusterSnapshot, Failure> {
         let view = super::query_cluster(&self.client, self.wanted).await?;
         let now = Instant::now();
         let aggregates = summed(view.aggregates(), End::clone);
@@ -62,7 +62,8 @@ impl Watcher {
             }
         });
 
-        // A host that answers again brings old aggregates, so only those that were active since the previous query count as new.
+        // A host that answers again brings old aggregates, so only those that were active since the
+        // previous query count as new.
         let seconds = (now - then).as_secs_f64().max(0.1);
         let new: Vec<_> = growth
             .filter(|aggregate| {
@@ -83,7 +84,7 @@ impl Watcher {
             })
             .collect();
 
-        Ok(Picture {
+        Ok(ClusterSnapshot {
             view,
             new,
             services,
@@ -91,7 +92,7 @@ impl Watcher {
     }
 
     /// Returns a picture that has rates.
-    pub(super) async fn settled(&mut self) -> Result<Picture, Failure> {
+    pub(super) async fn settled(&mut self) -> Result<ClusterSnapshot, Failure> {
         self.next().await?;
         tokio::time::sleep(INTERVAL).await;
         self.next().await
@@ -103,7 +104,7 @@ fn counts(aggregate: Option<&FlowAggregate>) -> [u64; 2] {
     aggregate.map_or([0; 2], |aggregate| [aggregate.connections, aggregate.bytes])
 }
 
-impl Picture {
+impl ClusterSnapshot {
     /// Returns the data of the map's page, and of `--json`.
     pub(super) fn to_json(&self) -> Value {
         let flows = self

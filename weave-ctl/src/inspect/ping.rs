@@ -10,8 +10,8 @@ use weave_doctor::Severity;
 use weave_inspect::messages::{ContainerState, Wanted};
 use weave_policy::workload::Port;
 
-use self::fault::Cause;
-use self::trace::{Attempt, ECHO, LaterView, Trace, UDP};
+use self::fault::PingFaultCause;
+use self::trace::{ConnectionTrace, ECHO, LaterView, PingAttempt, UDP};
 use super::{names, query_cluster, wrapped};
 use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, kubectl, note, out};
@@ -34,7 +34,8 @@ const CONCURRENCY: usize = 4;
 pub(crate) struct PingArgs {
     /// Source: a container, service or host [default: this host]
     from: Option<String>,
-    /// Destination: a container, service, Kubernetes Service, host, domain name or address; without a port, ICMP echo is used
+    /// Destination: a container, service, Kubernetes Service, host, domain name or address; without
+    /// a port, ICMP echo is used
     #[arg(value_name = "TO[:PORT[/udp]]", value_parser = destination)]
     to: (String, Port),
     #[command(flatten)]
@@ -50,11 +51,18 @@ fn destination(text: &str) -> Result<(String, Port), String> {
     Ok((name, port))
 }
 
-impl Attempt {
+impl PingAttempt {
     fn exit_status(&self) -> u8 {
         match &self.result {
             Ok(_) => 0,
-            Err(fault) if matches!(fault.cause, Cause::NotTried | Cause::AmbiguousName) => 1,
+            Err(fault)
+                if matches!(
+                    fault.cause,
+                    PingFaultCause::NotTried | PingFaultCause::AmbiguousName
+                ) =>
+            {
+                1
+            }
             Err(_) => FAILS,
         }
     }
@@ -119,20 +127,20 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     }
 
     let later = LaterView::default();
-    let pairs = Trace::new(&client, &view, &later)
+    let pairs = ConnectionTrace::new(&client, &view, &later)
         .pairs(&from, &to, port)
         .await;
     if let Ok(pairs) = &pairs {
         view = idle::open_paths(&client, view, wanted, pairs).await?;
     }
 
-    let trace = Trace::new(&client, &view, &later);
+    let trace = ConnectionTrace::new(&client, &view, &later);
     let mut results = match pairs {
         Ok(pairs) => stream::iter(pairs)
             .map(|pair| trace.clone().attempt(pair))
             .buffered(CONCURRENCY)
             .left_stream(),
-        Err(fault) => stream::iter([Attempt {
+        Err(fault) => stream::iter([PingAttempt {
             steps: Vec::new(),
             result: Err(fault),
         }])
@@ -151,8 +159,8 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let worst = attempts
         .iter()
         .min_by_key(|attempt| std::cmp::Reverse(attempt.exit_status()));
-    let mut json = worst.map(Attempt::to_json).unwrap_or_default();
-    json["attempts"] = attempts.iter().map(Attempt::to_json).collect();
+    let mut json = worst.map(PingAttempt::to_json).unwrap_or_default();
+    json["attempts"] = attempts.iter().map(PingAttempt::to_json).collect();
 
     let working = attempts
         .iter()
@@ -164,7 +172,7 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     };
     args.format.print(&json, &total);
 
-    match worst.map_or(1, Attempt::exit_status) {
+    match worst.map_or(1, PingAttempt::exit_status) {
         0 => Ok(()),
         status => Err(Failure::silent(status)),
     }

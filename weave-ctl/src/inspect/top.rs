@@ -1,6 +1,8 @@
 //! `weave top`: flows, hosts and paths, live in the terminal.
 //!
-//! The command queries the cluster every two seconds, and draws a table of flows, a table of hosts, and details of the selected row. `Screen` holds the selection and the filters, which outlast each query.
+//! The command queries the cluster every two seconds, and draws a table of flows, a table of hosts,
+//! and details of the selected row. `TopScreen` holds the selection and the filters, which outlast
+//! each query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -20,7 +22,7 @@ use weave_inspect::messages::{ClusterView, End, Host, Silence, Silent};
 use weave_types::{table, units};
 
 use super::flows::{severity, verdict};
-use super::picture::{INTERVAL, Picture, Watcher};
+use super::picture::{ClusterSnapshot, ClusterWatcher, INTERVAL};
 use super::print_json;
 use crate::terminal::Terminal;
 use crate::{Env, Failure, Outcome};
@@ -43,20 +45,20 @@ pub(crate) struct TopArgs {
 
 /// Table that has the selection.
 #[derive(Default, PartialEq, Eq)]
-enum Focus {
+enum FocusedTable {
     #[default]
     Flows,
     Hosts,
 }
 
 #[derive(Default)]
-struct Screen {
+struct TopScreen {
     only_denied: bool,
     /// Network whose flows are shown; `None` for all.
     network: Option<String>,
     /// Networks that have containers in the latest picture.
     networks: BTreeSet<String>,
-    focus: Focus,
+    focus: FocusedTable,
     /// Selected row of each table.
     flow: usize,
     host: usize,
@@ -65,7 +67,7 @@ struct Screen {
 }
 
 pub(crate) async fn top(args: TopArgs, env: &Env) -> Outcome {
-    let mut watcher = Watcher::new(env.client());
+    let mut watcher = ClusterWatcher::new(env.client());
     if args.json {
         return print_json(&watcher.settled().await?.to_json());
     }
@@ -82,10 +84,10 @@ pub(crate) async fn top(args: TopArgs, env: &Env) -> Outcome {
 
 async fn show(
     terminal: &mut ratatui::DefaultTerminal,
-    mut watcher: Watcher,
-    mut picture: Picture,
+    mut watcher: ClusterWatcher,
+    mut picture: ClusterSnapshot,
 ) -> std::io::Result<()> {
-    let mut screen = Screen::default();
+    let mut screen = TopScreen::default();
     let mut terminated = signal(SignalKind::terminate())?;
 
     loop {
@@ -122,12 +124,12 @@ async fn show(
     }
 }
 
-impl Screen {
+impl TopScreen {
     /// Returns false for a key that ends the command.
     fn press(&mut self, key: KeyCode, modifiers: KeyModifiers) -> bool {
         let selected = match self.focus {
-            Focus::Flows => &mut self.flow,
-            Focus::Hosts => &mut self.host,
+            FocusedTable::Flows => &mut self.flow,
+            FocusedTable::Hosts => &mut self.host,
         };
 
         match key {
@@ -141,8 +143,8 @@ impl Screen {
                     .find(|name| Some(*name) > self.network.as_ref());
                 self.network = next.cloned();
             }
-            KeyCode::Tab if self.focus == Focus::Flows => self.focus = Focus::Hosts,
-            KeyCode::Tab => self.focus = Focus::Flows,
+            KeyCode::Tab if self.focus == FocusedTable::Flows => self.focus = FocusedTable::Hosts,
+            KeyCode::Tab => self.focus = FocusedTable::Flows,
             KeyCode::Down | KeyCode::Char('j') => *selected += 1,
             KeyCode::Up | KeyCode::Char('k') => *selected = selected.saturating_sub(1),
             KeyCode::PageDown => *selected += 10,
@@ -153,7 +155,7 @@ impl Screen {
         true
     }
 
-    fn draw(&mut self, frame: &mut Frame<'_>, picture: &Picture) {
+    fn draw(&mut self, frame: &mut Frame<'_>, picture: &ClusterSnapshot) {
         let view = &picture.view;
         self.networks = view
             .containers()
@@ -173,7 +175,8 @@ impl Screen {
             flows.retain(|(aggregate, _)| is_on(&aggregate.from) || is_on(&aggregate.to));
         }
 
-        // Sort by the order of magnitude of the rate, so that rows don't jump with every small change.
+        // Sort by the order of magnitude of the rate, so that rows don't jump with every small
+        // change.
         flows.sort_by_key(|(aggregate, [_, bytes])| {
             let is_calm = !aggregate.denied || aggregate.idle_seconds > 30;
             (is_calm, -(bytes.max(1.0).log10() as i32))
@@ -213,7 +216,7 @@ impl Screen {
             )
         });
         self.flow = self.flow.min(flows.len().saturating_sub(1));
-        let selected = (self.focus == Focus::Flows).then_some(self.flow);
+        let selected = (self.focus == FocusedTable::Flows).then_some(self.flow);
         draw_table(
             frame,
             upper,
@@ -223,7 +226,7 @@ impl Screen {
         );
 
         self.host = self.host.min(hosts.saturating_sub(1));
-        let selected = (self.focus == Focus::Hosts).then_some(self.host);
+        let selected = (self.focus == FocusedTable::Hosts).then_some(self.host);
         draw_table(frame, lower, HOST_HEADINGS, all_hosts.into_iter(), selected);
 
         let mut details: Vec<_> = self.problem.iter().cloned().collect();
@@ -233,7 +236,7 @@ impl Screen {
         }
 
         match (flows.get(self.flow), view.hosts.get(self.host)) {
-            (Some((aggregate, [rate, _])), _) if self.focus == Focus::Flows => {
+            (Some((aggregate, [rate, _])), _) if self.focus == FocusedTable::Flows => {
                 details.push(format!(
                     "Connections: {rate:.1} per second, {} in the last hour",
                     aggregate.connections
@@ -246,7 +249,7 @@ impl Screen {
                         .map(|text| format!("near miss: {text}")),
                 );
             }
-            (_, Some(host)) if self.focus == Focus::Hosts => {
+            (_, Some(host)) if self.focus == FocusedTable::Hosts => {
                 details.extend(host.findings.iter().map(|finding| finding.what.clone()));
                 details.extend(host.links.iter().filter_map(|(peer, link)| {
                     let name = view.name_of(peer);
@@ -263,7 +266,8 @@ impl Screen {
     }
 }
 
-/// Returns the number of lines of the table of hosts, with its border. A row with a long name takes two.
+/// Returns the number of lines of the table of hosts, with its border. A row with a long name takes
+/// two.
 fn hosts_height(width: u16, rows: &[(Severity, [String; 5])]) -> u16 {
     let cells = rows.iter().map(|(_, cells)| cells.clone());
     let text = table::layout(width.into(), HOST_HEADINGS, cells).concat();
@@ -351,9 +355,9 @@ mod tests {
 
     #[test]
     fn a_key_cycles_through_the_networks() {
-        let mut screen = Screen {
+        let mut screen = TopScreen {
             networks: ["back", "front"].map(str::to_owned).into(),
-            ..Screen::default()
+            ..TopScreen::default()
         };
         for expected in [Some("back"), Some("front"), None] {
             screen.press(KeyCode::Char('n'), KeyModifiers::NONE);

@@ -1,4 +1,5 @@
-//! Cache of the flows that network policy has allowed a moment ago. A missing entry only costs the full evaluation.
+//! Cache of the flows that network policy has allowed a moment ago. A missing entry only costs the
+//! full evaluation.
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::helpers::generated::bpf_jiffies64;
@@ -6,11 +7,11 @@ use aya_ebpf::macros::btf_map;
 use weave_common::policy::{Direction, Flow};
 
 use super::maps::Scratch;
-use super::parse::Kind;
+use super::parse::PacketKind;
 
 const SLOT_BITS: u32 = 10;
-/// Life of an entry in ticks of the kernel, which last 1 to 10 ms. It is short, because the cache is not told when a
-/// socket closes.
+/// Life of an entry in ticks of the kernel, which last 1 to 10 ms. It is short, because the cache
+/// is not told when a socket closes.
 const LIFETIME: u32 = 8;
 
 /// Allowed flow. Its size is one cache line.
@@ -33,7 +34,7 @@ pub static POLICY_CACHE: PerCpuArray<Slot, { 1 << SLOT_BITS }> = PerCpuArray::ne
 fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
     let packet = &scratch.packet;
     let flow = &scratch.packet.flow;
-    let is_plain = packet.kind == Kind::Data && !packet.has_more_fragments && !packet.has_fin;
+    let is_plain = packet.kind == PacketKind::Data && !packet.has_more_fragments && !packet.has_fin;
     if !is_plain || scratch.is_dry_run || scratch.is_trusted || scratch.is_flooded() {
         return None;
     }
@@ -50,8 +51,8 @@ fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
         .map(|slot| unsafe { &mut *slot })
 }
 
-/// Returns the destination's MAC address, with a flag in bit 48 for a packet that has already passed its port. Such a packet
-/// is not recorded in the flow table.
+/// Returns the destination's MAC address, with a flag in bit 48 for a packet that has already
+/// passed its port. Such a packet is not recorded in the flow table.
 #[inline(always)]
 fn destination(scratch: &Scratch) -> u64 {
     scratch.to_mac | (u64::from(scratch.is_leaving) << 48)

@@ -1,29 +1,32 @@
 //! Recognition of replies (control.md 6.3).
 //!
-//! A container can make up any socket. Its sockets therefore prove only that an incoming packet is a reply, which the
-//! container could have asked for anyway. An outgoing packet is a reply only if the table has seen the request arrive.
+//! A container can make up any socket. Its sockets therefore prove only that an incoming packet is
+//! a reply, which the container could have asked for anyway. An outgoing packet is a reply only if
+//! the table has seen the request arrive.
 
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::Direction::{self, Egress, Ingress};
 use weave_common::policy::{FIRST_CLIENT_PORT, Flow, GRACE_S, PortRules, TCP, UDP, Verdict};
 
 use super::maps::{Scratch, now_s};
-use super::parse::{self, Kind};
+use super::parse::{self, PacketKind};
 use super::rules;
 use super::socket::{self, Socket};
 use super::table::{self, Subject};
 
-/// Part of [`GRACE_S`] in which a UDP flow between two client ports counts as begun by the container, in seconds. It is
-/// short, because new clients of a server at such a port get no answer meanwhile.
+/// Part of [`GRACE_S`] in which a UDP flow between two client ports counts as begun by the
+/// container, in seconds. It is short, because new clients of a server at such a port get no answer
+/// meanwhile.
 const SHORT_GRACE_S: u32 = 3;
 
-/// Returns whether a packet belongs to an allowed connection, although the rules would not let it begin one.
+/// Returns whether a packet belongs to an allowed connection, although the rules would not let it
+/// begin one.
 #[inline(always)]
 pub fn belongs_to_connection(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     match scratch.packet.kind {
-        Kind::Request => false,
-        Kind::Error => quotes_known_flow(ctx, scratch),
-        Kind::Fragment => {
+        PacketKind::Request => false,
+        PacketKind::Error => quotes_known_flow(ctx, scratch),
+        PacketKind::Fragment => {
             set_fragment_key(scratch);
             table::has(scratch, Subject::Related, scratch.packet.direction)
         }
@@ -36,8 +39,9 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     let direction = scratch.packet.direction;
     let is_tcp = scratch.packet.has_protocol(TCP);
     let is_allowed = rules::allows_reverse(scratch);
-    // A TCP reset passes even if the connection is forbidden now, so that the other end notices its end.
-    let is_reset = scratch.packet.kind == Kind::Reset;
+    // A TCP reset passes even if the connection is forbidden now, so that the other end notices its
+    // end.
+    let is_reset = scratch.packet.kind == PacketKind::Reset;
     if !is_allowed && !is_reset {
         return false;
     }
@@ -50,7 +54,8 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         if is_reset {
             return table::has(scratch, Subject::Packet, Egress);
         }
-        // Otherwise the next packet from the other end would begin this forbidden conversation anew.
+        // Otherwise the next packet from the other end would begin this forbidden conversation
+        // anew.
         if guess_origin(scratch) == Some(Egress) {
             table::add(scratch, Subject::Packet, Egress);
         }
@@ -76,7 +81,7 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     parse::quoted(ctx, &scratch.packet, &mut scratch.related);
     let error = &scratch.packet;
     let quoted = &scratch.related;
-    if matches!(quoted.kind, Kind::Unreadable | Kind::Fragment) {
+    if matches!(quoted.kind, PacketKind::Unreadable | PacketKind::Fragment) {
         return false;
     }
 
@@ -102,8 +107,12 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
     let kind = scratch.packet.kind;
     let has_egress_rules = rules::rule_set(scratch, Egress) != PortRules::OPEN;
     // Under egress rules, the request has made the entry.
-    let is_acceptance = kind == Kind::SynAck && direction == Egress && !has_egress_rules;
-    if !(is_acceptance || matches!(kind, Kind::Request | Kind::Data | Kind::Reset))
+    let is_acceptance = kind == PacketKind::SynAck && direction == Egress && !has_egress_rules;
+    if !(is_acceptance
+        || matches!(
+            kind,
+            PacketKind::Request | PacketKind::Data | PacketKind::Reset
+        ))
         || parse::is_multicast(&scratch.packet)
     {
         return;
@@ -111,8 +120,9 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
 
     let is_tcp = scratch.packet.has_protocol(TCP);
     if is_tcp && !(direction == Ingress && has_egress_rules) {
-        // A socket that seems to belong to the flow may not be its real one, so its entries end in any case.
-        if scratch.packet.has_fin || kind == Kind::Reset {
+        // A socket that seems to belong to the flow may not be its real one, so its entries end in
+        // any case.
+        if scratch.packet.has_fin || kind == PacketKind::Reset {
             table::renew(scratch, Ingress);
             table::renew(scratch, Egress);
         }
@@ -128,30 +138,32 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
         }
     }
 
-    // The container translates the port, as for a sidecar, so its sockets will not show who has begun the flow.
+    // The container translates the port, as for a sidecar, so its sockets will not show who has
+    // begun the flow.
     if is_acceptance {
         return table::add(scratch, Subject::Packet, Ingress);
     }
-    if kind == Kind::Request {
+    if kind == PacketKind::Request {
         return table::add(scratch, Subject::Packet, direction);
     }
 
     if table::renew(scratch, direction)
         || table::renew(scratch, direction.reverse())
-        || kind == Kind::Reset
+        || kind == PacketKind::Reset
     {
         return;
     }
 
-    // A TCP connection whose entry was pushed out gets a new one, unless the container seems to have opened it.
+    // A TCP connection whose entry was pushed out gets a new one, unless the container seems to
+    // have opened it.
     if !(is_tcp && direction == Ingress && client_ports(scratch) == (true, false)) {
         let origin = guess_origin(scratch).unwrap_or(direction);
         table::add(scratch, Subject::Packet, origin);
     }
 }
 
-/// Returns the direction in which an unknown UDP flow has begun, if it may be older than the port's rules. Taking a
-/// reply for a request would let a conversation go on that the rules forbid.
+/// Returns the direction in which an unknown UDP flow has begun, if it may be older than the port's
+/// rules. Taking a reply for a request would let a conversation go on that the rules forbid.
 #[inline(never)]
 fn guess_origin(scratch: &Scratch) -> Option<Direction> {
     let now = now_s();

@@ -27,7 +27,8 @@ pub static POLICY_HOST: Array<HostSettings, 1> = Array::new();
 pub static POLICY_PORTS: HashMap<PortKey, PortRules, { 2 * MAX_SOURCES as usize }, ON_DEMAND> =
     HashMap::new();
 
-/// Port of each container with egress rules, by its MAC address as `mac_word` returns it. Only for `Settings::AFTER_NAT`.
+/// Port of each container with egress rules, by its MAC address as `mac_word` returns it. Only for
+/// `Settings::AFTER_NAT`.
 #[btf_map]
 pub static POLICY_SENDERS: HashMap<u64, u32, { 2 * MAX_SOURCES as usize }, ON_DEMAND> =
     HashMap::new();
@@ -41,16 +42,19 @@ pub static POLICY_ADDRS: LpmTrie<AddressKey, AddressIdentity, { 2 * MAX_ADDRESSE
 #[btf_map]
 pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> = LpmTrie::new();
 
-/// Egress verdicts that take the place of a denial, because the container has resolved an allowed name to the address.
+/// Egress verdicts that take the place of a denial, because the container has resolved an allowed
+/// name to the address.
 #[btf_map]
 pub static POLICY_NAMED: LpmTrie<NamedKey, Verdict, MAX_NAMES> = LpmTrie::new();
 
-/// Names from which the daemon derives `POLICY_NAMED`. No program reads them: they are kept in a map so that they last as long as the verdicts.
+/// Names from which the daemon derives `POLICY_NAMED`. No program reads them: they are kept in a
+/// map so that they last as long as the verdicts.
 #[btf_map]
 pub static POLICY_NAMES: LpmTrie<NameKey, ResolvedName, MAX_NAMES> = LpmTrie::new();
 
-/// Tables of flows of all ports. Each table limits its own size. The map is a trie, because a hash map would take memory
-/// for the largest number of entries. Linux 5.10 refuses a map that could reach 4 GiB.
+/// Tables of flows of all ports. Each table limits its own size. The map is a trie, because a hash
+/// map would take memory for the largest number of entries. Linux 5.10 refuses a map that could
+/// reach 4 GiB.
 #[btf_map]
 pub static POLICY_TRACKED: LpmTrie<FlowSetKey, FlowSet, { 1 << 22 }> = LpmTrie::new();
 
@@ -68,8 +72,8 @@ pub static POLICY_BLOCKED: PerCpuHashMap<u32, u64, { MAX_COUNTED_PORTS as usize 
 #[btf_map]
 pub static POLICY_EVENTS: RingBuf<Denial, { DENIAL_RING_SIZE as usize }> = RingBuf::new();
 
-/// Working memory for real packets (0) and test runs (1). It is in a map, because the fast path leaves too little stack
-/// space.
+/// Working memory for real packets (0) and test runs (1). It is in a map, because the fast path
+/// leaves too little stack space.
 #[btf_map]
 pub static POLICY_JOBS: PerCpuArray<Scratch, 2> = PerCpuArray::new();
 
@@ -115,14 +119,15 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Returns the bank (0 or 1) that was in use when the packet arrived. The maps hold two copies of the rules, so
-    /// that the daemon can change one while the other is in use.
+    /// Returns the bank (0 or 1) that was in use when the packet arrived. The maps hold two copies
+    /// of the rules, so that the daemon can change one while the other is in use.
     #[inline(always)]
     pub fn bank(&self) -> u32 {
         self.settings.generation & 1
     }
 
-    /// Returns whether the frame goes to a group of MAC addresses, and so may reach every container.
+    /// Returns whether the frame goes to a group of MAC addresses, and so may reach every
+    /// container.
     #[inline(always)]
     pub fn is_flooded(&self) -> bool {
         self.to_mac & 1 != 0

@@ -1,8 +1,8 @@
 //! Network policy: decides whether a packet may enter or leave a container (control.md 6).
 //!
-//! A packet passes if the rules allow a connection in its direction, or if it is a reply in a connection that the rules
-//! allow in the opposite direction. A table of flows, or for incoming packets the container's own
-//! sockets, prove that such a connection exists.
+//! A packet passes if the rules allow a connection in its direction, or if it is a reply in a
+//! connection that the rules allow in the opposite direction. A table of flows, or for incoming
+//! packets the container's own sockets, prove that such a connection exists.
 #![expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy of a key would need the stack"
@@ -20,7 +20,7 @@ mod translated;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
-use weave_common::Source;
+use weave_common::PortSources;
 use weave_common::policy::test_run::{self, Mode};
 use weave_common::policy::{
     AddressIdentity, Direction, PortKey, PortRules, Settings, Verdict, mac_word, mark,
@@ -30,7 +30,7 @@ use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, has_socket, ifindex, ingress_ifindex, priority};
 use crate::{aggregates, host_nat, spoof, spoof_ipv6};
 use maps::{POLICY, POLICY_HOST, POLICY_JOBS, POLICY_PORTS, Scratch};
-use parse::Kind;
+use parse::PacketKind;
 pub use translated::{Exit, may_leave};
 
 /// Interface on which `BPF_PROG_TEST_RUN` places packets. The programs are never attached to it.
@@ -44,8 +44,8 @@ const REMEMBER: u32 = (Mode::Remember as u32) << 2;
 const TRUSTED: u32 = 16;
 const LEAVING: u32 = 32;
 
-/// Returns whether the frame may pass the container's `port`. The fast path calls this, because its redirections skip
-/// the port's filters. The frame is counted.
+/// Returns whether the frame may pass the container's `port`. The fast path calls this, because its
+/// redirections skip the port's filters. The frame is counted.
 #[inline(always)]
 pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
     let is_denied = settings().is_some_and(|settings| {
@@ -62,12 +62,14 @@ pub fn is_enabled() -> bool {
     settings().is_some()
 }
 
-/// Applies network policy to a frame in a filter at a container's port, which works with and without the fast path.
+/// Applies network policy to a frame in a filter at a container's port, which works with and
+/// without the fast path.
 #[inline(always)]
 pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     let skb = ctx.skb.skb;
     let is_test = ifindex(ctx) == LOOPBACK;
-    // SAFETY: reads fields of the context. Volatile, as the verifier refuses a choice between their addresses.
+    // SAFETY: reads fields of the context. Volatile, as the verifier refuses a choice between their
+    // addresses.
     let (test, arrived_at, priority) = unsafe {
         let input = |at: usize| (&raw const (*skb).cb[at]).read_volatile();
         (
@@ -81,7 +83,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     };
     let (port, mut flags) = if is_test { test } else { (ifindex(ctx), 0) };
 
-    // The daemon records existing flows before it switches the first rules on, so such a run needs no settings.
+    // The daemon records existing flows before it switches the first rules on, so such a run needs
+    // no settings.
     let Some(settings) = settings().or((flags & REMEMBER != 0).then_some(0)) else {
         return NEXT;
     };
@@ -96,7 +99,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
         return NEXT;
     }
 
-    // weave's firewall rules do not mark the packets that this host sends to other bridges, so recognise them here.
+    // weave's firewall rules do not mark the packets that this host sends to other bridges, so
+    // recognise them here.
     if role == Role::Secondary
         && direction == Direction::Ingress
         && arrived_at == 0
@@ -104,8 +108,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     {
         flags |= TRUSTED;
     }
-    // Neither the source address nor a missing ingress interface shows that this host has sent a packet: masquerading
-    // and reassembly give both to the packets of others.
+    // Neither the source address nor a missing ingress interface shows that this host has sent a
+    // packet: masquerading and reassembly give both to the packets of others.
     if direction == Direction::Ingress && (priority == mark::TRUSTED || arrived_at == port) {
         flags |= TRUSTED;
     }
@@ -136,7 +140,7 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     if action == Verdict::DENY { DROP } else { NEXT }
 }
 
-/// Kind of a container's port.
+/// PacketKind of a container's port.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     /// Port of the weave bridge, or of a container with unknown labels.
@@ -167,7 +171,8 @@ fn role(settings: u64, ifindex: u32) -> Role {
     }
 }
 
-/// Returns whether the frame has forged source addresses. The rules of other containers identify the sender by them.
+/// Returns whether the frame has forged source addresses. The rules of other containers identify
+/// the sender by them.
 #[inline(never)]
 fn is_spoofed(ctx: &TcContext, port: u32) -> bool {
     let Some(eth) = eth(ctx) else { return true };
@@ -189,8 +194,8 @@ fn verdict(ctx: &TcContext, settings: u64, port: u32, flags: u32) -> Verdict {
     bytemuck::cast(unsafe { policy_verdict(ctx.skb.skb, settings, port, flags) })
 }
 
-/// Returns a [`Verdict`]. The function is global, so that the verifier checks it once and not at each call; such functions
-/// take and return only integers.
+/// Returns a [`Verdict`]. The function is global, so that the verifier checks it once and not at
+/// each call; such functions take and return only integers.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -208,7 +213,8 @@ unsafe extern "C" fn policy_verdict(
         return bytemuck::cast(Verdict::CLOSED);
     };
 
-    // SAFETY: the entry belongs to this CPU, on which programs with the same entry do not interrupt each other.
+    // SAFETY: the entry belongs to this CPU, on which programs with the same entry do not interrupt
+    // each other.
     let scratch = unsafe { &mut *scratch };
     scratch.job = job;
     scratch.settings = bytemuck::cast(settings);
@@ -231,11 +237,11 @@ unsafe extern "C" fn policy_verdict(
 fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     scratch.verdict = Verdict::OPEN;
     scratch.to_mac = parse::frame(ctx, &mut scratch.packet);
-    if scratch.packet.kind == Kind::Membership {
+    if scratch.packet.kind == PacketKind::Membership {
         return judge_membership(scratch);
     }
 
-    if scratch.packet.kind == Kind::Exempt || (!only_remembers && cache::allows(scratch)) {
+    if scratch.packet.kind == PacketKind::Exempt || (!only_remembers && cache::allows(scratch)) {
         return;
     }
 
@@ -265,8 +271,8 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     }
 }
 
-/// Denies a [`Kind::Membership`] message from a port that is, or may be, a sandbox's. The kernel of every container sends such
-/// messages, so the denial is only counted.
+/// Denies a [`PacketKind::Membership`] message from a port that is, or may be, a sandbox's. The
+/// kernel of every container sends such messages, so the denial is only counted.
 #[inline(always)]
 fn judge_membership(scratch: &mut Scratch) {
     let key = PortKey {
@@ -297,7 +303,8 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         bank: scratch.bank(),
         ifindex: scratch.packet.flow.ifindex,
     };
-    // SAFETY: the daemon does not change the bank in use. A plain copy would become a loop over single bytes.
+    // SAFETY: the daemon does not change the bank in use. A plain copy would become a loop over
+    // single bytes.
     match POLICY_PORTS
         .get_ptr(key)
         .map(|port| unsafe { port.read_volatile() })
@@ -318,7 +325,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     }
 
     rules::evaluate_as_request(scratch);
-    if scratch.is_dry_run || scratch.packet.kind == Kind::Unreadable {
+    if scratch.is_dry_run || scratch.packet.kind == PacketKind::Unreadable {
         return true;
     }
     if scratch.port.is_secondary != 0 && has_borrowed_address(ctx, scratch) {
@@ -347,8 +354,8 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     !is_deferred
 }
 
-/// Returns whether an incoming packet has the address of a secondary port, but has not come through that port. Docker's bridges
-/// check no addresses, and Docker reuses them while the daemon is away.
+/// Returns whether an incoming packet has the address of a secondary port, but has not come through
+/// that port. Docker's bridges check no addresses, and Docker reuses them while the daemon is away.
 #[inline(never)]
 fn has_borrowed_address(ctx: &TcContext, scratch: &Scratch) -> bool {
     let packet = &scratch.packet;
@@ -365,7 +372,7 @@ fn has_borrowed_address(ctx: &TcContext, scratch: &Scratch) -> bool {
 }
 
 #[inline(always)]
-fn has_address(port: u32, source: &Source, address: [u64; 2], is_ipv6: bool) -> bool {
+fn has_address(port: u32, source: &PortSources, address: [u64; 2], is_ipv6: bool) -> bool {
     if is_ipv6 {
         spoof_ipv6::has_ip(port, source, address)
     } else {
@@ -373,20 +380,21 @@ fn has_address(port: u32, source: &Source, address: [u64; 2], is_ipv6: bool) -> 
     }
 }
 
-/// Returns whether a unicast frame for a container has a destination that is not one of its IP addresses. The
-/// sender's rules were checked for that destination, but the container would accept a broadcast address, or that of
-/// another of its interfaces.
+/// Returns whether a unicast frame for a container has a destination that is not one of its IP
+/// addresses. The sender's rules were checked for that destination, but the container would accept
+/// a broadcast address, or that of another of its interfaces.
 #[inline(never)]
 fn is_misaddressed(scratch: &Scratch) -> bool {
     let packet = &scratch.packet;
     if packet.direction == Direction::Egress
-        || packet.kind == Kind::Unreadable
+        || packet.kind == PacketKind::Unreadable
         || scratch.is_trusted
     {
         return false;
     }
 
-    // A real frame may have a chosen MAC address by now (`substitute.rs`). The daemon's test runs have that of the host.
+    // A real frame may have a chosen MAC address by now (`substitute.rs`). The daemon's test runs
+    // have that of the host.
     let is_real_unicast = scratch.job == 0 && !scratch.is_flooded();
     let Some(own) = source(packet.flow.ifindex)
         .filter(|own| is_real_unicast || mac_word(own.mac) == scratch.to_mac)

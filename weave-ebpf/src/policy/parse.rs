@@ -1,7 +1,8 @@
-//! Packet parser of network policy: reads addresses, ports and the role of a packet in its connection.
+//! Packet parser of network policy: reads addresses, ports and the role of a packet in its
+//! connection.
 //!
-//! The result is a `Packet`, which holds the flow as the container sees it (local and remote end) and the packet's `Kind`. The
-//! same code parses the packet that an ICMP error quotes.
+//! The result is a `Packet`, which holds the flow as the container sees it (local and remote end)
+//! and the packet's `PacketKind`. The same code parses the packet that an ICMP error quotes.
 
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::programs::TcContext;
@@ -14,7 +15,8 @@ use crate::spoof_ipv6::{DESTINATION, FRAGMENT, HOP_BY_HOP, ROUTING};
 
 /// Number of IPv6 extension headers that are skipped. A packet with more is unreadable.
 const MAX_HEADERS: usize = 4;
-/// Length of the part of a transport header that ICMP errors quote, and of an ICMP header, in bytes (RFC 792).
+/// Length of the part of a transport header that ICMP errors quote, and of an ICMP header, in bytes
+/// (RFC 792).
 const QUOTED_LEN: u32 = 8;
 /// Length of a TCP header up to its flags and window, in bytes.
 const TCP_FLAGS_LEN: u32 = 16;
@@ -25,12 +27,13 @@ const IGMP: u8 = IpProto::Igmp as u8;
 /// Role of a packet in its connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum PacketKind {
     /// Not IP, truncated, or behind VLAN tags or too many extension headers.
     Unreadable,
     /// ARP and neighbour discovery, without which nothing works.
     Exempt,
-    /// IGMP, MLD or router solicitation. These need no rule either, but can carry any data to a whole network.
+    /// IGMP, MLD or router solicitation. These need no rule either, but can carry any data to a
+    /// whole network.
     Membership,
     /// Never a reply: TCP SYN, ICMP echo request, and all ICMP messages that have no other kind.
     Request,
@@ -61,7 +64,7 @@ pub struct Packet {
     /// Identification of a fragmented packet.
     pub id: u32,
     pub direction: Direction,
-    pub kind: Kind,
+    pub kind: PacketKind,
     pub is_ipv6: bool,
     pub has_more_fragments: bool,
     /// The packet has the TCP flag FIN.
@@ -70,7 +73,8 @@ pub struct Packet {
     is_quoted: bool,
 }
 
-/// Copy of a header. It is read in whole words, which the byte arrays of `network_types` do not allow.
+/// Copy of a header. It is read in whole words, which the byte arrays of `network_types` do not
+/// allow.
 #[repr(C, align(8))]
 struct Header([u8; Ipv6Hdr::LEN]);
 
@@ -127,8 +131,8 @@ impl Packet {
     }
 }
 
-/// Parses the frame into `packet`, whose interface index and direction must be set already. Returns the destination's
-/// MAC address as a [`mac_word`].
+/// Parses the frame into `packet`, whose interface index and direction must be set already. Returns
+/// the destination's MAC address as a [`mac_word`].
 #[inline(always)]
 pub fn frame(ctx: &TcContext, packet: &mut Packet) -> u64 {
     let (ether_type, to_mac) =
@@ -140,8 +144,8 @@ pub fn frame(ctx: &TcContext, packet: &mut Packet) -> u64 {
             packet.at = ETH_LEN as u32;
             ip(ctx, packet);
         }
-        ETH_P_ARP if ctx.len() <= MAX_ARP => packet.kind = Kind::Exempt,
-        _ => packet.kind = Kind::Unreadable,
+        ETH_P_ARP if ctx.len() <= MAX_ARP => packet.kind = PacketKind::Exempt,
+        _ => packet.kind = PacketKind::Unreadable,
     }
 
     to_mac
@@ -172,18 +176,19 @@ fn ip(ctx: &TcContext, packet: &mut Packet) {
     } else {
         ipv4(ctx, packet)
     };
-    packet.kind = if kind == Kind::Data {
+    packet.kind = if kind == PacketKind::Data {
         transport(ctx, packet)
     } else {
         kind
     };
 }
 
-/// Reads an IPv4 header (RFC 791 section 3.1). Returns [`Kind::Data`] if a transport header follows.
+/// Reads an IPv4 header (RFC 791 section 3.1). Returns [`PacketKind::Data`] if a transport header
+/// follows.
 #[inline(always)]
-fn ipv4(ctx: &TcContext, packet: &mut Packet) -> Kind {
+fn ipv4(ctx: &TcContext, packet: &mut Packet) -> PacketKind {
     if !packet.load(ctx, Ipv4Hdr::LEN as u32) || !matches!(packet.header.0[0], 0x45..=0x4f) {
-        return Kind::Unreadable;
+        return PacketKind::Unreadable;
     }
 
     let [source, destination] = packet.header.get::<[u32; 2], 12>();
@@ -201,17 +206,18 @@ fn ipv4(ctx: &TcContext, packet: &mut Packet) -> Kind {
 
     packet.id = id.into();
     if u16::from_be(fragment) & 0x1fff != 0 {
-        return Kind::Fragment;
+        return PacketKind::Fragment;
     }
     packet.has_more_fragments = u16::from_be(fragment) & 0x2000 != 0;
-    Kind::Data
+    PacketKind::Data
 }
 
-/// Reads an IPv6 header and its extension headers (RFC 8200). Returns [`Kind::Data`] if a transport header follows.
+/// Reads an IPv6 header and its extension headers (RFC 8200). Returns [`PacketKind::Data`] if a
+/// transport header follows.
 #[inline(always)]
-fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
+fn ipv6(ctx: &TcContext, packet: &mut Packet) -> PacketKind {
     if !packet.load(ctx, Ipv6Hdr::LEN as u32) || packet.header.0[0] >> 4 != 6 {
-        return Kind::Unreadable;
+        return PacketKind::Unreadable;
     }
 
     let (local, remote) = packet.local_and_remote(
@@ -222,7 +228,7 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
     packet.flow.remote = remote;
     // An IPv4-mapped address (::ffff:0:0/96) would match the rules for that IPv4 address.
     if packet.flow.remote[0] == 0 && u64::from_be(packet.flow.remote[1]) >> 32 == 0xffff {
-        return Kind::Unreadable;
+        return PacketKind::Unreadable;
     }
 
     packet.flow.protocol = packet.header.0[6].into();
@@ -237,7 +243,7 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
             packet.flow.protocol as u8,
             HOP_BY_HOP | ROUTING | DESTINATION | FRAGMENT
         ) {
-            return Kind::Data;
+            return PacketKind::Data;
         }
         if !packet.load(ctx, 8) {
             break;
@@ -253,26 +259,26 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
 
         packet.id = packet.header.get::<u32, 4>();
         if u16::from_be(packet.header.get::<u16, 2>()) >> 3 != 0 {
-            return Kind::Fragment;
+            return PacketKind::Fragment;
         }
         packet.has_more_fragments = true;
     }
 
-    Kind::Unreadable
+    PacketKind::Unreadable
 }
 
 #[inline(always)]
-fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
+fn transport(ctx: &TcContext, packet: &mut Packet) -> PacketKind {
     let is_icmp = packet.has_protocol(if packet.is_ipv6 { ICMPV6 } else { ICMP });
     let has_flags = packet.has_protocol(TCP) && !packet.is_quoted;
     let loaded = match packet.flow.protocol as u8 {
         _ if has_flags => packet.load(ctx, TCP_FLAGS_LEN),
         TCP | UDP | SCTP | ICMP | ICMPV6 => packet.load(ctx, QUOTED_LEN),
-        IGMP if is_multicast(packet) => return Kind::Membership,
-        _ => return Kind::Data,
+        IGMP if is_multicast(packet) => return PacketKind::Membership,
+        _ => return PacketKind::Data,
     };
     if !loaded {
-        return Kind::Unreadable;
+        return PacketKind::Unreadable;
     }
 
     if is_icmp {
@@ -283,12 +289,16 @@ fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
     let (local_port, remote_port) = packet.local_and_remote(source, destination);
     packet.flow.local_port = local_port;
     packet.flow.remote_port = remote_port;
-    if has_flags { tcp(packet) } else { Kind::Data }
+    if has_flags {
+        tcp(packet)
+    } else {
+        PacketKind::Data
+    }
 }
 
 /// Reads the flags of a TCP header (RFC 9293 section 3.1).
 #[inline(always)]
-fn tcp(packet: &mut Packet) -> Kind {
+fn tcp(packet: &mut Packet) -> PacketKind {
     const FIN: u8 = 0x01;
     const SYN: u8 = 0x02;
     const RST: u8 = 0x04;
@@ -297,23 +307,23 @@ fn tcp(packet: &mut Packet) -> Kind {
     let flags = packet.header.0[13];
     packet.has_fin = flags & FIN != 0;
     if flags & (SYN | RST) == 0 {
-        Kind::Data
+        PacketKind::Data
     } else if flags & (SYN | ACK) == SYN {
-        Kind::Request
+        PacketKind::Request
     } else if packet.has_more_fragments
         || packet.at + u32::from(packet.header.0[12] >> 4) * 4 < packet.end
     {
-        Kind::Data
+        PacketKind::Data
     } else if flags & RST != 0 {
-        Kind::Reset
+        PacketKind::Reset
     } else {
-        Kind::SynAck
+        PacketKind::SynAck
     }
 }
 
 /// Reads the type of an ICMP message (RFC 792, RFC 4443, RFC 4861, RFC 3810).
 #[inline(always)]
-fn icmp(packet: &mut Packet) -> Kind {
+fn icmp(packet: &mut Packet) -> PacketKind {
     /// Length of the longest message of neighbour discovery that Linux sends, in bytes.
     const MAX_DISCOVERY: u32 = 40;
 
@@ -324,16 +334,16 @@ fn icmp(packet: &mut Packet) -> Kind {
 
     match (packet.is_ipv6, packet.header.0[0]) {
         // Echo reply.
-        (false, 0) | (true, 129) => Kind::Reply,
+        (false, 0) | (true, 129) => PacketKind::Reply,
         // Destination unreachable, packet too big, time exceeded, parameter problem.
-        (false, 3 | 11 | 12) | (true, 1..=4) => Kind::Error,
+        (false, 3 | 11 | 12) | (true, 1..=4) => PacketKind::Error,
         // Neighbour solicitation and advertisement.
         (true, 135 | 136) if packet.end <= packet.at + MAX_DISCOVERY && !leaves_site(packet) => {
-            Kind::Exempt
+            PacketKind::Exempt
         }
         // Multicast listener discovery, and router solicitation.
-        (true, 130..=133 | 143) if is_multicast(packet) => Kind::Membership,
-        _ => Kind::Request,
+        (true, 130..=133 | 143) if is_multicast(packet) => PacketKind::Membership,
+        _ => PacketKind::Request,
     }
 }
 

@@ -4,7 +4,7 @@ use aya_ebpf::bindings::BPF_NOEXIST;
 use weave_common::policy::{TCP, UDP, Verdict, protocol_port};
 
 use super::maps::{POLICY_BLOCKED, POLICY_DENIED, POLICY_EVENTS, SAMPLE_GROUPS, Scratch, now_s};
-use super::parse::Kind;
+use super::parse::PacketKind;
 
 /// Maximum number of samples per second, CPU and group of ports.
 const MAX_SAMPLES: u32 = 20;
@@ -34,7 +34,9 @@ pub fn denial(scratch: &mut Scratch) {
 
     let packet = &scratch.packet;
     // Only attempts to connect are of interest, not the remains of connections.
-    if packet.kind != Kind::Request && (packet.kind != Kind::Data || packet.has_protocol(TCP)) {
+    if packet.kind != PacketKind::Request
+        && (packet.kind != PacketKind::Data || packet.has_protocol(TCP))
+    {
         return;
     }
 

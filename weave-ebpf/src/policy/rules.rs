@@ -1,4 +1,5 @@
-//! Look-up of the verdict for a connection: address to identity, then rule set, identity and port to verdict.
+//! Look-up of the verdict for a connection: address to identity, then rule set, identity and port
+//! to verdict.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use weave_common::ip_bytes;
@@ -7,7 +8,7 @@ use weave_common::policy::{
 };
 
 use super::maps::{POLICY_ADDRS, POLICY_NAMED, POLICY_RULES, Scratch};
-use super::parse::{Kind, Packet, is_multicast};
+use super::parse::{Packet, PacketKind, is_multicast};
 
 /// Sets `scratch.remote`, and `scratch.verdict` as if the packet began a connection.
 #[inline(never)]
@@ -20,7 +21,7 @@ pub fn evaluate_as_request(scratch: &mut Scratch) {
     }
 
     let needs_no_rule = scratch.settings.flags & Settings::ALLOW_MULTICAST != 0
-        && scratch.packet.kind != Kind::Unreadable
+        && scratch.packet.kind != PacketKind::Unreadable
         && is_optional_group(&scratch.packet);
     let counts = |verdict: &Verdict| {
         !needs_no_rule
@@ -64,8 +65,8 @@ fn identify_remote(scratch: &mut Scratch) {
     let owner = scratch.remote.owner;
     let is_egress = scratch.packet.direction == Direction::Egress;
     let is_untrustworthy = if scratch.port.is_secondary == 0 {
-        // Other hosts have some of this host's addresses too, such as that of Docker's bridge. The frame goes where its MAC
-        // address says.
+        // Other hosts have some of this host's addresses too, such as that of Docker's bridge. The
+        // frame goes where its MAC address says.
         if is_egress {
             owner == AddressIdentity::HOST
                 && scratch.to_mac != scratch.host.mac
@@ -76,12 +77,12 @@ fn identify_remote(scratch: &mut Scratch) {
     } else {
         // A reassembled packet of a neighbour can look like the host's in all but its address.
         scratch.is_trusted &= owner == AddressIdentity::HOST;
-        // Nothing keeps a neighbour that is not attached from using an address of the weave network. And a packet that leaves
-        // here reaches whatever has that address outside.
+        // Nothing keeps a neighbour that is not attached from using an address of the weave
+        // network. And a packet that leaves here reaches whatever has that address outside.
         owner > AddressIdentity::HOST && owner < AddressIdentity::SECONDARY
     };
 
-    if scratch.packet.kind == Kind::Unreadable || is_untrustworthy {
+    if scratch.packet.kind == PacketKind::Unreadable || is_untrustworthy {
         scratch.remote = AddressIdentity {
             identity: AddressIdentity::UNREADABLE,
             owner: 0,
@@ -162,9 +163,9 @@ pub fn full_length_key<K>(key: K) -> Aligned<K> {
     Aligned(Key::new(8 * size_of::<K>() as u32, key))
 }
 
-/// Returns whether the destination is a multicast group joined by choice. Each interface is a member of 224.0.0.1, of
-/// all-nodes, all-routers and its solicited-node groups (RFC 4291 section 2.7.1), so packets to these groups reach any
-/// UDP socket.
+/// Returns whether the destination is a multicast group joined by choice. Each interface is a
+/// member of 224.0.0.1, of all-nodes, all-routers and its solicited-node groups (RFC 4291 section
+/// 2.7.1), so packets to these groups reach any UDP socket.
 #[inline(always)]
 fn is_optional_group(packet: &Packet) -> bool {
     let low = u64::from_be(packet.destination()[1]);

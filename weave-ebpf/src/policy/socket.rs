@@ -17,7 +17,8 @@ pub enum Socket {
     Missing,
     /// A TCP listener, or a UDP socket that receives from anybody.
     Listening,
-    /// A TCP socket that has received nothing from the other end. Any process can have one, for any address.
+    /// A TCP socket that has received nothing from the other end. Any process can have one, for any
+    /// address.
     Connecting,
     Connected,
 }
@@ -51,7 +52,8 @@ pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5
 
     let skb = ctx.skb.skb.cast();
     let tuple = tuple.as_mut_ptr().cast();
-    // SAFETY: `tuple` has at least `size` bytes; each function releases the socket that it is given.
+    // SAFETY: `tuple` has at least `size` bytes; each function releases the socket that it is
+    // given.
     unsafe {
         match flow.protocol as u8 {
             TCP => tcp(bpf_skc_lookup_tcp(skb, tuple, size, netns, 0)),
@@ -61,7 +63,8 @@ pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5
     }
 }
 
-// The two protocols have a function each, as the verifier lets one instruction read only one type of socket.
+// The two protocols have a function each, as the verifier lets one instruction read only one type
+// of socket.
 
 /// # Safety
 /// As [`take_state`].

@@ -1,8 +1,9 @@
 //! Tables of the flows that network policy has allowed (control.md 6.3).
 //!
-//! A table is a set-associative cache with levels, whose sets are created when they are first needed. Its memory thus
-//! follows the number of live flows, and a full table replaces only its own entries. Entries are written without a lock:
-//! a collision of two CPUs loses an entry, which the flow's next packet creates again.
+//! A table is a set-associative cache with levels, whose sets are created when they are first
+//! needed. Its memory thus follows the number of live flows, and a full table replaces only its own
+//! entries. Entries are written without a lock: a collision of two CPUs loses an entry, which the
+//! flow's next packet creates again.
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::helpers::generated::bpf_map_lookup_elem;
@@ -11,7 +12,7 @@ use weave_common::policy::{
 };
 
 use super::maps::{POLICY_JOBS, POLICY_TRACKED, Scratch, now_s};
-use super::parse::{Kind, Packet};
+use super::parse::{Packet, PacketKind};
 use super::rules::full_length_key;
 
 /// Packet whose flow a table operation applies to.
@@ -47,8 +48,9 @@ pub fn add(scratch: &Scratch, subject: Subject, origin: Direction) {
     policy_table(scratch.job, ADD | subject as u32 | origin as u32);
 }
 
-/// Returns 1 if the table has the flow. The function is global, so that the verifier checks it once. Its helpers are
-/// inlined: older kernels round the stack of each function up to 32 bytes, and the fast path leaves only 224.
+/// Returns 1 if the table has the flow. The function is global, so that the verifier checks it
+/// once. Its helpers are inlined: older kernels round the stack of each function up to 32 bytes,
+/// and the fast path leaves only 224.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
@@ -80,12 +82,14 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
     };
 
     if flags & ADD != 0 {
-        // SAFETY: the source is a valid reference. A plain copy would become a loop over single bytes.
+        // SAFETY: the source is a valid reference. A plain copy would become a loop over single
+        // bytes.
         state.flow = unsafe { (&raw const packet.flow).read_volatile() };
         state.owner = owner;
         state.is_closing = 0;
     }
-    if (packet.has_fin && packet.direction == Direction::Egress) || packet.kind == Kind::Reset {
+    if (packet.has_fin && packet.direction == Direction::Egress) || packet.kind == PacketKind::Reset
+    {
         state.is_closing = 1;
     }
     state.expires_s = now + lifetime_s(packet, state.is_closing != 0);
@@ -93,12 +97,12 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
     1
 }
 
-/// Returns the time for which a flow may be silent after this packet, in seconds. The values are close to those of
-/// Linux's conntrack.
+/// Returns the time for which a flow may be silent after this packet, in seconds. The values are
+/// close to those of Linux's conntrack.
 #[inline(always)]
 fn lifetime_s(packet: &Packet, is_closing: bool) -> u32 {
     match u8::try_from(packet.flow.protocol) {
-        Ok(TCP) if packet.kind == Kind::Data && !is_closing => 5 * 24 * 3600,
+        Ok(TCP) if packet.kind == PacketKind::Data && !is_closing => 5 * 24 * 3600,
         Ok(TCP) => 60,
         Ok(ICMP | ICMPV6) | Err(_) => 30,
         Ok(_) => 120,
@@ -123,8 +127,8 @@ fn find(scratch: &Scratch, packet: &Packet, flags: u32) -> Option<&'static mut F
     None
 }
 
-/// Returns an expired entry of the first level that has one, or else the entry of the last level that would expire
-/// first.
+/// Returns an expired entry of the first level that has one, or else the entry of the last level
+/// that would expire first.
 #[inline(always)]
 fn make_room(
     scratch: &Scratch,
@@ -145,7 +149,8 @@ fn make_room(
             return set(key)?.ways.first_mut();
         };
 
-        // The minimum is taken without a branch, for the verifier's sake. The verifier of Linux 5.10 cannot follow an index.
+        // The minimum is taken without a branch, for the verifier's sake. The verifier of Linux
+        // 5.10 cannot follow an index.
         let oldest = set.ways.iter().fold(i64::from(u32::MAX), |oldest, state| {
             let gap = i64::from(state.expires_s) - oldest;
             oldest + (gap & core::hint::black_box(gap >> 63))
@@ -183,8 +188,8 @@ fn key(scratch: &Scratch, flags: u32, level: u32, hash: u32) -> FlowSetKey {
 #[inline(always)]
 fn set(key: FlowSetKey) -> Option<&'static mut FlowSet> {
     let key = full_length_key(key);
-    // SAFETY: map and key belong together; `LpmTrie` only lacks a method that returns a mutable pointer. The value
-    // consists of integers, and stays valid until the program ends.
+    // SAFETY: map and key belong together; `LpmTrie` only lacks a method that returns a mutable
+    // pointer. The value consists of integers, and stays valid until the program ends.
     unsafe {
         let map = (&raw const POLICY_TRACKED).cast_mut().cast();
         bpf_map_lookup_elem(map, (&raw const key).cast())

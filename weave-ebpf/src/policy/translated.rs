@@ -1,15 +1,16 @@
 //! Egress rules on a host that translates destinations ([`Settings::AFTER_NAT`], control.md 6.6).
 //!
-//! A frame for the gateway passes its sender's port unjudged. br_netfilter translates it inside the bridge, and it is judged
-//! where it leaves the bridge: at another port, or on its way up to the host. Its source MAC address identifies the sender. No
-//! firewall rule takes part, so a missing rule cannot let a frame through.
+//! A frame for the gateway passes its sender's port unjudged. br_netfilter translates it inside the
+//! bridge, and it is judged where it leaves the bridge: at another port, or on its way up to the
+//! host. Its source MAC address identifies the sender. No firewall rule takes part, so a missing
+//! rule cannot let a frame through.
 
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::Direction::Egress;
 use weave_common::policy::{PortRules, Settings, Verdict, mac_word, mark};
 
 use super::maps::{POLICY_SENDERS, Scratch};
-use super::parse::Kind;
+use super::parse::PacketKind;
 use super::{EGRESS, LEAVING, rules, settings, verdict};
 use crate::packet::{eth, is_group, priority, set_priority};
 
@@ -20,16 +21,16 @@ pub fn is_deferred(ctx: &TcContext, scratch: &Scratch) -> bool {
         && scratch.packet.direction == Egress
         && !scratch.is_leaving
         && scratch.to_mac == scratch.host.mac
-        && scratch.packet.kind != Kind::Unreadable
+        && scratch.packet.kind != PacketKind::Unreadable
         && rules::rule_set(scratch, Egress) != PortRules::OPEN
         && eth(ctx).and_then(|eth| sender(eth.src_addr)) == Some(scratch.packet.flow.ifindex)
 }
 
-/// Marks a packet for the gateway. Replies are recognised at the port, because the table has their flow as the container
-/// sees it.
+/// Marks a packet for the gateway. Replies are recognised at the port, because the table has their
+/// flow as the container sees it.
 #[inline(always)]
 pub fn mark(ctx: &TcContext, scratch: &Scratch, is_reply: bool) {
-    let is_checked = is_reply && scratch.packet.kind != Kind::Fragment;
+    let is_checked = is_reply && scratch.packet.kind != PacketKind::Fragment;
     set_priority(
         ctx,
         if is_checked {
@@ -81,7 +82,8 @@ pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
     action != Verdict::DENY
 }
 
-/// Returns the port of the container that has sent the frame, unless the verdict at that port was final.
+/// Returns the port of the container that has sent the frame, unless the verdict at that port was
+/// final.
 #[inline(never)]
 fn unjudged_sender(ctx: &TcContext) -> Option<u32> {
     match priority(ctx) {

@@ -1,5 +1,5 @@
-//! Container image and Docker's managed plugin: `weave-ctl`, and the programs with which it changes the packet filter.
-//! No registry and no engine is needed.
+//! Container image and Docker's managed plugin: `weave-ctl`, and the programs with which it changes
+//! the packet filter. No registry and no engine is needed.
 
 #![allow(clippy::missing_errors_doc, reason = "any error just fails the task")]
 
@@ -58,7 +58,8 @@ pub fn add_program(directory: &Path, program: &Path) -> Result<()> {
     Ok(symlink("../run", directory.join("var/run"))?)
 }
 
-/// Creates a root file system for tests in `directory`, with the tools and libraries of this machine.
+/// Creates a root file system for tests in `directory`, with the tools and libraries of this
+/// machine.
 ///
 /// # Errors
 /// If a file is missing or cannot be written.
@@ -136,7 +137,8 @@ fn copy_into(directory: &Path, from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the command and the environment of weave's image, as `config` of the OCI image specification.
+/// Returns the command and the environment of weave's image, as `config` of the OCI image
+/// specification.
 #[must_use]
 pub fn weave_container() -> Value {
     json!({
@@ -147,8 +149,9 @@ pub fn weave_container() -> Value {
     })
 }
 
-/// Writes a root file system as an archive in the OCI image layout. The archive also has the `manifest.json` that
-/// `docker load` needs before Docker 25. `container` is a value like that of [`weave_container`].
+/// Writes a root file system as an archive in the OCI image layout. The archive also has the
+/// `manifest.json` that `docker load` needs before Docker 25. `container` is a value like that of
+/// [`weave_container`].
 ///
 /// # Errors
 /// If a program is missing or fails.
@@ -227,8 +230,8 @@ fn blob_path(descriptor: &Value) -> Option<String> {
     Some(format!("blobs/{}", digest.replace(':', "/")))
 }
 
-/// Writes members of a directory as an archive, which is compressed if its name ends with `gz`. The same files always
-/// result in the same archive.
+/// Writes members of a directory as an archive, which is compressed if its name ends with `gz`. The
+/// same files always result in the same archive.
 ///
 /// # Errors
 /// If `tar` fails.
@@ -264,8 +267,8 @@ pub fn sha256(file: &Path) -> Result<String> {
     sum.with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// Returns `config.json` of the managed plugin (control.md 4.10). The plugin loads no kernel modules, so it does not
-/// request the capability for that.
+/// Returns `config.json` of the managed plugin (control.md 4.10). The plugin loads no kernel
+/// modules, so it does not request the capability for that.
 #[must_use]
 fn plugin_config() -> Value {
     let variables = [

@@ -23,7 +23,7 @@ pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()>
             packages::install(&setup::DOCKER)?;
         }
         if kubernetes {
-            setup::run(setup::Detail::Changes)?;
+            setup::run(setup::SetupVerbosity::Changes)?;
             xtask::setup_kubernetes::run(None)?;
             xtask::build::programs()?;
         }
@@ -71,7 +71,8 @@ fn weave(host: &Host, line: &str) -> Result<String> {
     host.weave(&line.split(' ').collect::<Vec<_>>())?.ok()
 }
 
-/// Creates an encrypted cluster. The hosts share this machine's name and service manager, so they need two further options.
+/// Creates an encrypted cluster. The hosts share this machine's name and service manager, so they
+/// need two further options.
 fn create_cluster(first: &Host, second: &Host) -> Result<()> {
     println!("h1# weave init");
     first

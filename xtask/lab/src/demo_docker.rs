@@ -1,4 +1,5 @@
-//! `cargo xtask demo --docker`: the three ways to connect Docker containers to the network, on two real engines.
+//! `cargo xtask demo --docker`: the three ways to connect Docker containers to the network, on two
+//! real engines.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -11,19 +12,19 @@ use weave_tests::process::{self, LIMIT, wait_for};
 use crate::shell::heading;
 
 /// Host with its Docker engine and the containers started there.
-struct Docker<'a> {
+struct DemoDockerHost<'a> {
     host: &'a Host,
     engine: Engine<'a>,
 }
 
 /// Container and its address on the weave network.
 struct RunningContainer<'a> {
-    on: &'a Docker<'a>,
+    on: &'a DemoDockerHost<'a>,
     name: String,
     address: Ipv4Addr,
 }
 
-impl<'a> Docker<'a> {
+impl<'a> DemoDockerHost<'a> {
     fn start(host: &'a Host) -> Result<Self> {
         let engine = Engine::start(host)?;
         Ok(Self { host, engine })
@@ -59,7 +60,8 @@ impl<'a> Docker<'a> {
         self.engine.weave(args)?.ok()
     }
 
-    /// Waits until a container has an address on the weave network, prints the address, and returns both.
+    /// Waits until a container has an address on the weave network, prints the address, and returns
+    /// both.
     fn wait_for_address(&'a self, name: &str) -> Result<RunningContainer<'a>> {
         let address = wait_for(&format!("the address of {name}"), LIMIT, || {
             let inside = self
@@ -84,7 +86,10 @@ impl<'a> Docker<'a> {
 /// Runs the demo on hosts without a daemon.
 pub fn show(lab: &Lab) -> Result<()> {
     heading("A Docker engine on each");
-    let (first, second) = (Docker::start(lab.host(1)?)?, Docker::start(lab.host(2)?)?);
+    let (first, second) = (
+        DemoDockerHost::start(lab.host(1)?)?,
+        DemoDockerHost::start(lab.host(2)?)?,
+    );
     first.launch(&[])?;
     second.launch(&[&first.host.address().to_string()])?;
     first.host.wait_connections(1, "established")?;

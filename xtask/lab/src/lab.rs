@@ -36,7 +36,8 @@ pub enum Task {
         /// Addresses in the form of `weave-ctl attach`
         addresses: Vec<String>,
     },
-    /// Run a command on a host or in a container: `lab exec h1 weave-ctl status`, `lab exec h1/c1 ip addr`
+    /// Run a command on a host or in a container: `lab exec h1 weave-ctl status`, `lab exec h1/c1
+    /// ip addr`
     #[command(trailing_var_arg = true)]
     Exec {
         /// Host or container, such as h1 or h1/c1
@@ -133,12 +134,12 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
 
 /// Builds weave for debugging.
 pub fn build() -> Result<()> {
-    setup::run(setup::Detail::Changes)?;
+    setup::run(setup::SetupVerbosity::Changes)?;
     xtask::build::programs()
 }
 
-/// Builds weave and creates the hosts. Without root, runs the whole command again through sudo instead, and returns
-/// `None`.
+/// Builds weave and creates the hosts. Without root, runs the whole command again through sudo
+/// instead, and returns `None`.
 pub fn create(plan: Plan, built: bool) -> Result<Option<Lab>> {
     ensure!(
         !state_file().exists(),
@@ -181,7 +182,8 @@ fn attach(host: &str, container: &str, addresses: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Replaces this process with the command, so that the command has the terminal, the signals and the exit status.
+/// Replaces this process with the command, so that the command has the terminal, the signals and
+/// the exit status.
 fn exec(place: &str, command_line: &[String]) -> Result<()> {
     use std::os::unix::process::CommandExt;
 

@@ -1,5 +1,6 @@
-//! Entry point of `xtask-lab`, the program behind the `cargo xtask` commands that depend on weave, such as `demo`,
-//! `lab`, `bench`, `sim` and `soak`. `xtask` builds and starts it when one of them is called.
+//! Entry point of `xtask-lab`, the program behind the `cargo xtask` commands that depend on weave,
+//! such as `demo`, `lab`, `bench`, `sim` and `soak`. `xtask` builds and starts it when one of them
+//! is called.
 
 mod bench;
 mod demo;
@@ -59,7 +60,8 @@ enum Task {
     Judge(kubernetes::judge::ConformanceSuite),
     /// Simulate many peers on a bad virtual network; fails if they do not agree in the end
     Sim(sim::Args),
-    /// Measure against the native path, the kernel's VXLAN, WireGuard and Nebula; table and target/bench.json
+    /// Measure against the native path, the kernel's VXLAN, WireGuard and Nebula; table and
+    /// target/bench.json
     Bench {
         #[command(flatten)]
         arguments: bench::Arguments,
@@ -90,21 +92,25 @@ enum Task {
 
 #[derive(Subcommand)]
 enum BenchCommand {
-    /// Measure the control plane: allocations, joining, gossip, memory; table and target/bench-control.json
+    /// Measure the control plane: allocations, joining, gossip, memory; table and
+    /// target/bench-control.json
     Control(bench::control::Arguments),
     /// Measure many real daemons: time to launch, first pings, CPU at rest, memory
     Cluster(bench::cluster::Arguments),
-    /// Simulate clusters of up to a thousand hosts: idle traffic, spread of a name, recovery from failures
+    /// Simulate clusters of up to a thousand hosts: idle traffic, spread of a name, recovery from
+    /// failures
     Scale(bench::scale::Arguments),
     /// Measure given builds of weave-ctl against each other and the native path; builds no release
     Compare(bench::compare::Arguments),
-    /// Count instructions per packet in an emulated machine: weave's paths, and the kernel's VXLAN, ESP and WireGuard
+    /// Count instructions per packet in an emulated machine: weave's paths, and the kernel's VXLAN,
+    /// ESP and WireGuard
     Instructions(bench::instructions::Arguments),
     /// Measure the run time of the BPF programs, and only the fast path beside the kernel's VXLAN
     Programs(bench::programs::Arguments),
     /// Measure network policy with 1 to 10,000 rules, beside nftables
     Policy(bench::policy::Arguments),
-    /// Measure the CNI plugin against bridge and host-local: ADD, DEL, pods a second; fails on leaks
+    /// Measure the CNI plugin against bridge and host-local: ADD, DEL, pods a second; fails on
+    /// leaks
     Cni(bench::cni::Arguments),
     /// Measure the time until three Kubernetes nodes enforce a new NetworkPolicy
     Kubernetes(kubernetes::bench::Arguments),
@@ -112,11 +118,13 @@ enum BenchCommand {
     Metrics(bench::metrics::Arguments),
     /// Measure the start of containers with and without the proxy, and of many at once
     Proxy(bench::proxy::Arguments),
-    /// Compare weave with a Docker bridge and Swarm's overlay: starts of containers, lookups, HTTP and TCP
+    /// Compare weave with a Docker bridge and Swarm's overlay: starts of containers, lookups, HTTP
+    /// and TCP
     Docker(bench::docker::Arguments),
     /// Measure weave and Nebula behind NAT routers: direct pairs, time until then, throughput
     Nat(bench::nat::Arguments),
-    /// Measure WeaveDNS against dnsmasq: queries per second, latencies; table and target/bench-dns.json
+    /// Measure WeaveDNS against dnsmasq: queries per second, latencies; table and
+    /// target/bench-dns.json
     Dns(bench::dns::Arguments),
     /// Measure the accuracy of bandwidth limits, and the time until a moved address is reached
     Services(bench::services::Arguments),

@@ -1,5 +1,6 @@
-//! Restart of an xtask command as a release build, for measurements: builds weave as it is released, and runs the
-//! same command again from weave's directory, which is where a lab looks for `weave-ctl`.
+//! Restart of an xtask command as a release build, for measurements: builds weave as it is
+//! released, and runs the same command again from weave's directory, which is where a lab looks for
+//! `weave-ctl`.
 
 use std::fs;
 use std::process::Command;
@@ -11,8 +12,8 @@ use xtask::vm::Arch;
 use crate::setup;
 use crate::shell::{cargo, compile, rerun_as_root, run, target};
 
-/// Returns true if this process is a release build and runs as root. Otherwise runs the same command again in that
-/// way and returns false.
+/// Returns true if this process is a release build and runs as root. Otherwise runs the same
+/// command again in that way and returns false.
 pub fn ensure_release_build_as_root(built: bool) -> Result<bool> {
     if !built {
         return build_and_rerun().map(|()| false);
@@ -23,7 +24,7 @@ pub fn ensure_release_build_as_root(built: bool) -> Result<bool> {
 
 /// Builds everything for release and runs the same command again with `--built`.
 pub fn build_and_rerun() -> Result<()> {
-    setup::run(setup::Detail::Changes)?;
+    setup::run(setup::SetupVerbosity::Changes)?;
     let program = xtask::build::release(Arch::HOST)?.with_file_name("xtask-lab");
 
     // This program must be optimised too, because it sends, receives and relays the traffic.

@@ -1,4 +1,5 @@
-//! `cargo xtask soak`: long tests of sleeve on a bad network and of clusters under faults, simulated and real.
+//! `cargo xtask soak`: long tests of sleeve on a bad network and of clusters under faults,
+//! simulated and real.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,7 +13,7 @@ use weave_tests::{policy, reachability};
 
 use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
-use xtask::test::{Results, Tier};
+use xtask::test::{CheckResults, Tier};
 
 /// Number of simulated clusters that a hostile member attacks.
 const HOSTILE_SEEDS: usize = 200;
@@ -47,9 +48,11 @@ enum Part {
     Sleeve,
     /// Real daemons: processes are killed, links cut, hosts added and removed
     Chaos,
-    /// The .deb with systemd and Docker: nginx and Redis live through restarts, upgrades, crashes and hangs
+    /// The .deb with systemd and Docker: nginx and Redis live through restarts, upgrades, crashes
+    /// and hangs
     Packaged,
-    /// The same set-up without restarts: memory, descriptors and data stay flat while containers come and go
+    /// The same set-up without restarts: memory, descriptors and data stay flat while containers
+    /// come and go
     Steady,
     /// Simulated clusters, one seed after another
     Sim,
@@ -59,8 +62,8 @@ enum Part {
     Reachability,
 }
 
-/// Runs the parts one after another. The run continues after a failure of the sleeve part, but ends at any other
-/// failure.
+/// Runs the parts one after another. The run continues after a failure of the sleeve part, but ends
+/// at any other failure.
 pub fn run(args: &Args) -> Result<()> {
     let minutes = args.minutes;
     ensure!(
@@ -72,7 +75,7 @@ pub fn run(args: &Args) -> Result<()> {
     let wanted = |part| args.only.is_none_or(|only| only == part);
     let needs_package = wanted(Part::Packaged) || wanted(Part::Steady);
     if needs_package && !args.hostile && !args.built {
-        xtask::test::tools::install(&mut Results::new(true), Tier::First)?;
+        xtask::test::tools::install(&mut CheckResults::new(true), Tier::First)?;
         // This program makes the package.
         xtask::build::program("xtask")?;
     }
@@ -211,7 +214,7 @@ fn reachability(args: &Args) -> Result<()> {
         args.configurations
     ));
 
-    let mut summary = reachability::Summary::default();
+    let mut summary = reachability::ReachabilitySummary::default();
     for seed in (first..=u64::MAX).take(args.configurations.div_ceil(reachability::PER_LAB)) {
         let lab = reachability::plan().build("reach")?;
         reachability::run(&lab, seed, &mut summary)

@@ -12,7 +12,7 @@ use crate::vm::Arch;
 
 /// Relevant part of the output of `cargo metadata`.
 #[derive(Deserialize)]
-struct Metadata {
+struct CargoMetadata {
     packages: Vec<Crate>,
 }
 
@@ -27,7 +27,8 @@ pub struct Crate {
     pub manifest_path: PathBuf,
 }
 
-/// Returns the crates of the program, its helpers and its BPF programs, without those that only build or test them.
+/// Returns the crates of the program, its helpers and its BPF programs, without those that only
+/// build or test them.
 pub fn contained(arch: Arch) -> Result<BTreeSet<Crate>> {
     let mut crates = linked(
         "Cargo.toml",
@@ -70,7 +71,7 @@ fn linked(manifest: &str, programs: &[&str], target: &str) -> Result<BTreeSet<Cr
         "--filter-platform",
         target,
     ])?;
-    let metadata: Metadata = serde_json::from_str(&metadata)?;
+    let metadata: CargoMetadata = serde_json::from_str(&metadata)?;
 
     Ok(metadata
         .packages

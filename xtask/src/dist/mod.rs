@@ -15,13 +15,13 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use place::Place;
+use place::ReleaseLocation;
 use signing::PublicKey;
 use weave_image::{sha256, tar};
 
 use crate::build;
 use crate::shell::{as_root, heading, root, run as run_command, target};
-use crate::vm::{Arch, Archive};
+use crate::vm::{Arch, DebianArchive};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Debian release from which the image has its tools.
@@ -39,10 +39,12 @@ pub struct Arguments {
     /// Architectures [default: amd64,arm64]
     #[arg(long, value_delimiter = ',')]
     arch: Vec<Arch>,
-    /// Address at which downloads and images will be published; install.sh, chart and manifest then refer to it
+    /// Address at which downloads and images will be published; install.sh, chart and manifest then
+    /// refer to it
     #[arg(long, value_name = "URL")]
-    place: Option<Place>,
-    /// Public half of the SSH key with which you will sign SHA256SUMS; install.sh then requires that signature
+    place: Option<ReleaseLocation>,
+    /// Public half of the SSH key with which you will sign SHA256SUMS; install.sh then requires
+    /// that signature
     #[arg(long, value_name = "FILE")]
     public_key: Option<PathBuf>,
     /// Directory for the files [default: target/dist]
@@ -61,8 +63,8 @@ impl Arguments {
         self.kinds.is_empty() || self.kinds.contains(&kind)
     }
 
-    /// Returns whether all files are built as they are published. Only then is the .deb checked with lintian, which few
-    /// systems besides Debian have.
+    /// Returns whether all files are built as they are published. Only then is the .deb checked
+    /// with lintian, which few systems besides Debian have.
     fn is_full_release(&self) -> bool {
         self.kinds.is_empty() && self.program.is_none()
     }
@@ -172,7 +174,7 @@ fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path)
             arguments.program_for(arch)?
         };
         let directory = work.join(arch.to_string());
-        let files = tree::Sources {
+        let files = tree::InstallationSources {
             program: &program,
             generator: &generator,
             notices: &notices,
@@ -254,11 +256,11 @@ fn template(name: &str) -> Result<String> {
 /// Creates the files of the image: the program, and Debian's packages of the tools that it runs.
 fn root_file_system(
     directory: &Path,
-    files: &tree::Sources<'_>,
+    files: &tree::InstallationSources<'_>,
     arch: Arch,
     work: &Path,
 ) -> Result<()> {
-    let debian = Archive::open(
+    let debian = DebianArchive::open(
         work,
         arch,
         &[IMAGE_SUITE, &format!("{IMAGE_SUITE}-security")],
@@ -279,7 +281,7 @@ fn root_file_system(
 }
 
 /// Writes the Helm chart and the manifests, with the name of the image.
-fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
+fn chart(place: &ReleaseLocation, work: &Path, out: &Path) -> Result<()> {
     for name in [
         "Chart.yaml",
         "values.yaml",
@@ -308,12 +310,13 @@ fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
     copy_manifest(place, "weave.yaml", &out.join("weave-kubernetes.yaml"))
 }
 
-/// Copies a file from `contrib/kubernetes`, and replaces the default name of the image by that of `place`.
-fn copy_manifest(place: &Place, name: &str, to: &Path) -> Result<()> {
+/// Copies a file from `contrib/kubernetes`, and replaces the default name of the image by that of
+/// `place`.
+fn copy_manifest(place: &ReleaseLocation, name: &str, to: &Path) -> Result<()> {
     let text = fs::read_to_string(root().join("contrib/kubernetes").join(name))?;
     tree::write_file(
         to,
-        text.replace(&Place::default().image, &place.image),
+        text.replace(&ReleaseLocation::default().image, &place.image),
         0o644,
     )
 }

@@ -6,12 +6,13 @@ use std::{env, fs};
 
 use anyhow::Result;
 
-use super::tree::{Sources, write_file};
+use super::tree::{InstallationSources, write_file};
 use super::{VERSION, template};
 use crate::shell::{output_of, root, run};
 use crate::vm::Arch;
 
-/// Maintainer of packages that are built without Git. The field is required, and mail to this domain goes nowhere.
+/// Maintainer of packages that are built without Git. The field is required, and mail to this
+/// domain goes nowhere.
 const NO_MAINTAINER: &str = "Local build <nobody@weave.invalid>";
 /// Scripts of both packages, by Debian's names.
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
@@ -29,11 +30,12 @@ pub struct Package<'a> {
     pub directory: PathBuf,
     pub arch: Arch,
     pub revision: u32,
-    pub files: &'a Sources<'a>,
+    pub files: &'a InstallationSources<'a>,
 }
 
 impl Package<'_> {
-    /// Writes the .deb into `out`, and returns its path. Only the package of a release is compressed.
+    /// Writes the .deb into `out`, and returns its path. Only the package of a release is
+    /// compressed.
     pub fn deb(&self, out: &Path, is_release: bool) -> Result<PathBuf> {
         let tree = self.write_tree("deb")?;
         for (name, path) in [
@@ -134,7 +136,8 @@ fn tool(program: &str) -> Command {
     command
 }
 
-/// Returns `NAME <ADDRESS>` from Debian's usual variables, or else of the author of the last commit.
+/// Returns `NAME <ADDRESS>` from Debian's usual variables, or else of the author of the last
+/// commit.
 fn maintainer() -> String {
     let given = env::var("DEBFULLNAME").ok().zip(env::var("DEBEMAIL").ok());
     let given = given.map(|(name, address)| format!("{name} <{address}>"));

@@ -6,16 +6,16 @@ use super::VERSION;
 
 /// Addresses of a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct ReleaseLocation {
     /// URL of the directory with the files; empty if they are not published.
     pub downloads: String,
     /// Name and tag of the container image.
     pub image: String,
 }
 
-impl Default for Place {
-    /// Returns the addresses of files that are copied by hand. The image's name refers to no public registry, where a
-    /// stranger could claim it.
+impl Default for ReleaseLocation {
+    /// Returns the addresses of files that are copied by hand. The image's name refers to no public
+    /// registry, where a stranger could claim it.
     fn default() -> Self {
         Self {
             downloads: String::new(),
@@ -24,7 +24,7 @@ impl Default for Place {
     }
 }
 
-impl FromStr for Place {
+impl FromStr for ReleaseLocation {
     type Err = &'static str;
 
     fn from_str(url: &str) -> Result<Self, Self::Err> {
@@ -72,14 +72,14 @@ mod tests {
             ),
         ] {
             let [downloads, image] = [downloads, image].map(|start| format!("{start}{VERSION}"));
-            assert_eq!(url.parse(), Ok(Place { downloads, image }));
+            assert_eq!(url.parse(), Ok(ReleaseLocation { downloads, image }));
         }
         for wrong in [
             "example.org/weave",
             "https://example.org",
             "https://example.org/$(id)",
         ] {
-            assert!(wrong.parse::<Place>().is_err(), "{wrong}");
+            assert!(wrong.parse::<ReleaseLocation>().is_err(), "{wrong}");
         }
     }
 }

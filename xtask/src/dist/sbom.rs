@@ -76,7 +76,8 @@ fn standard_library() -> Result<Value> {
     ))
 }
 
-/// The version of glibc's package is preferred, because it also tells which security fixes are included.
+/// The version of glibc's package is preferred, because it also tells which security fixes are
+/// included.
 fn c_library(arch: Arch) -> Result<Value> {
     let is_native = arch == Arch::HOST;
     let package = if is_native {

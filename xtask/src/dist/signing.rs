@@ -1,14 +1,16 @@
-//! The publisher's SSH key, which signs the checksums of a release. Nearly every host has `ssh-keygen` to verify them.
+//! The publisher's SSH key, which signs the checksums of a release. Nearly every host has
+//! `ssh-keygen` to verify them.
 //!
-//! A build runs the scripts of hundreds of crates, so it gets only the public key. The publisher signs afterwards.
+//! A build runs the scripts of hundreds of crates, so it gets only the public key. The publisher
+//! signs afterwards.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 
-/// Purpose of the signature, so that nothing else that the key has signed passes for a release. `install.sh` and the
-/// release workflow have it too.
+/// Purpose of the signature, so that nothing else that the key has signed passes for a release.
+/// `install.sh` and the release workflow have it too.
 const NAMESPACE: &str = "weave-release";
 /// Beginnings of the names of OpenSSH's key types.
 const KEY_TYPES: [&str; 3] = ["ssh-", "ecdsa-", "sk-"];

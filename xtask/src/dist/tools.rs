@@ -1,10 +1,11 @@
-//! Tools that `cargo xtask dist` needs. They are checked first, because the build takes many minutes.
+//! Tools that `cargo xtask dist` needs. They are checked first, because the build takes many
+//! minutes.
 
 use anyhow::{Context as _, Result};
 
 use super::{Arguments, IMAGE_SUITE, Kind};
 use crate::packages::Program;
-use crate::vm::{Archive, mirror};
+use crate::vm::{DebianArchive, mirror};
 use crate::{cross, setup};
 
 /// Programs that write the files of every kind.
@@ -23,7 +24,7 @@ pub fn check(arguments: &Arguments) -> Result<()> {
             "the image and the plugin contain packages of Debian. To build other files without them, name their kinds, \
              as in `cargo xtask dist deb`",
         )?;
-        programs.extend(Archive::TOOLS);
+        programs.extend(DebianArchive::TOOLS);
     }
     if arguments.wants(Kind::Deb) {
         programs.push(Program::new("dpkg-deb", "dpkg"));

@@ -37,7 +37,7 @@ const COMPLETIONS: [(&str, &str); 5] = [
 ];
 
 /// Inputs of an installation.
-pub struct Sources<'a> {
+pub struct InstallationSources<'a> {
     /// `weave-ctl` for the hosts.
     pub program: &'a Path,
     /// `weave-ctl` for this machine, which writes the manual pages and the completions.
@@ -46,7 +46,7 @@ pub struct Sources<'a> {
     pub notices: &'a str,
 }
 
-impl Sources<'_> {
+impl InstallationSources<'_> {
     /// Writes all files into `directory`, for an installation at `prefix`.
     pub fn write(&self, directory: &Path, prefix: &str) -> Result<()> {
         write_file(

@@ -5,7 +5,8 @@ use std::fs;
 use super::Program;
 use crate::shell::{find, output_of};
 
-/// Names of one Debian package elsewhere. `None` means that no package has its files at the paths that xtask expects.
+/// Names of one Debian package elsewhere. `None` means that no package has its files at the paths
+/// that xtask expects.
 struct PackageNames {
     debian: &'static str,
     fedora: Option<&'static str>,
@@ -68,7 +69,7 @@ const OTHER_NAMES: &[PackageNames] = &[
 
 /// Family of Linux distributions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum System {
+pub(super) enum LinuxDistribution {
     /// Debian, or another system with apt.
     Debian {
         /// Whether Docker's client has a package of its own, as it has since Debian 13.
@@ -83,7 +84,7 @@ pub(super) enum System {
     Unknown,
 }
 
-impl System {
+impl LinuxDistribution {
     /// Returns the family of this machine.
     pub(super) fn detect() -> Self {
         let os_release = fs::read_to_string("/etc/os-release").unwrap_or_default();
@@ -95,7 +96,8 @@ impl System {
         }
     }
 
-    /// Parses the text of os-release(5). A derived distribution names its ancestors in `ID_LIKE`, the closest first.
+    /// Parses the text of os-release(5). A derived distribution names its ancestors in `ID_LIKE`,
+    /// the closest first.
     fn from_os_release(text: &str, kernel: String) -> Self {
         let families = field(text, "ID")
             .split(' ')
@@ -124,7 +126,8 @@ impl System {
         matches!(self, Self::Debian { .. } | Self::Ubuntu { .. })
     }
 
-    /// Returns this system's packages for some programs, sorted. Programs without a known package are left out.
+    /// Returns this system's packages for some programs, sorted. Programs without a known package
+    /// are left out.
     pub(super) fn packages(&self, programs: &[Program]) -> Vec<String> {
         let mut packages: Vec<String> = programs
             .iter()
@@ -231,7 +234,8 @@ mod tests {
                 "Provide nft, which Debian has in the package nftables.",
             ),
         ] {
-            let advice = System::from_os_release(os_release, "6.8.0-1".to_owned()).advice(&missing);
+            let advice = LinuxDistribution::from_os_release(os_release, "6.8.0-1".to_owned())
+                .advice(&missing);
             assert!(advice.ends_with(expected), "{os_release}: {advice}");
         }
     }

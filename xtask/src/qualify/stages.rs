@@ -8,7 +8,8 @@ const DOCKER_20: (&str, &str) = (ENGINE_VARIABLE, "bookworm");
 const DOCKER_26: (&str, &str) = (ENGINE_VARIABLE, "trixie");
 const DOCKER_28: (&str, &str) = (ENGINE_VARIABLE, "forky");
 
-/// Tests the program that users get. Unlike a development build, it is static and optimised, and has no code for tests.
+/// Tests the program that users get. Unlike a development build, it is static and optimised, and
+/// has no code for tests.
 const RELEASE: (&str, &str) = (RELEASE_VARIABLE, "1");
 
 /// Commands that run all tests below the release tier.
@@ -19,7 +20,7 @@ const THREE_TIERS: &[&str] = &[
 ];
 
 /// Part of a run, with a result of its own.
-pub struct Stage {
+pub struct QualifyStage {
     pub name: &'static str,
     pub tier: Tier,
     /// Arguments of `cargo xtask` for each command, separated by spaces.
@@ -29,7 +30,7 @@ pub struct Stage {
     pub runs_beside_next: bool,
 }
 
-impl Stage {
+impl QualifyStage {
     const fn new(name: &'static str, tier: Tier, commands: &'static [&'static str]) -> Self {
         Self {
             name,
@@ -57,37 +58,37 @@ impl Stage {
 }
 
 #[rustfmt::skip]
-pub const STAGES: &[Stage] = &[
-    Stage::new("readme-tests", Tier::Gate, &["test --allow-flaky"]),
-    Stage::new("lint", Tier::Gate, &["lint"]).beside_next(),
-    Stage::new("esp-and-verifier", Tier::Gate, &["test --kernel 6.12 esp-and-verifier --allow-flaky"]).beside_next(),
-    Stage::new("gate-tests", Tier::Gate, &["test --tier gate --allow-flaky"]),
+pub const STAGES: &[QualifyStage] = &[
+    QualifyStage::new("readme-tests", Tier::Gate, &["test --allow-flaky"]),
+    QualifyStage::new("lint", Tier::Gate, &["lint"]).beside_next(),
+    QualifyStage::new("esp-and-verifier", Tier::Gate, &["test --kernel 6.12 esp-and-verifier --allow-flaky"]).beside_next(),
+    QualifyStage::new("gate-tests", Tier::Gate, &["test --tier gate --allow-flaky"]),
 
-    Stage::new("ipvs-on-6.12", Tier::Nightly, &["test --kernel 6.12 ipvs"]).beside_next(),
-    Stage::new("nightly-tests", Tier::Nightly, &["test --tier nightly --allow-flaky"]),
-    Stage::new("start-on-docker-20", Tier::Nightly, &["test container-start --allow-flaky"]).with(&[DOCKER_20]),
-    Stage::new("smoke-on-5.10", Tier::Nightly, &["test --kernel 5.10 smoke --allow-flaky"]).beside_next(),
-    Stage::new("datapaths-on-6.12", Tier::Nightly, &["test --kernel 6.12 core-datapaths --allow-flaky"]),
+    QualifyStage::new("ipvs-on-6.12", Tier::Nightly, &["test --kernel 6.12 ipvs"]).beside_next(),
+    QualifyStage::new("nightly-tests", Tier::Nightly, &["test --tier nightly --allow-flaky"]),
+    QualifyStage::new("start-on-docker-20", Tier::Nightly, &["test container-start --allow-flaky"]).with(&[DOCKER_20]),
+    QualifyStage::new("smoke-on-5.10", Tier::Nightly, &["test --kernel 5.10 smoke --allow-flaky"]).beside_next(),
+    QualifyStage::new("datapaths-on-6.12", Tier::Nightly, &["test --kernel 6.12 core-datapaths --allow-flaky"]),
 
-    Stage::new("long-tests", Tier::Release, &["test --tier release --allow-flaky"]),
-    Stage::new("upgrade", Tier::Release, &["test rolling_upgrade"]),
-    Stage::new("debian-12", Tier::Release, &["test servers::debian_12"]),
-    Stage::new("debian-13", Tier::Release, &["test servers::debian_13"]),
-    Stage::new("docker-20", Tier::Release, THREE_TIERS).with(&[DOCKER_20, RELEASE]),
-    Stage::new("docker-26", Tier::Release, THREE_TIERS).with(&[DOCKER_26, RELEASE]),
-    Stage::new("linux-5.10", Tier::Release, &["test --kernel 5.10 bpf_programs", "test --kernel 5.10 datapaths --allow-flaky"]).with(&[DOCKER_28, RELEASE]),
-    Stage::new("linux-6.1", Tier::Release, &["test --kernel 6.1 bpf_programs", "test --kernel 6.1 datapaths --allow-flaky"]).with(&[DOCKER_28, RELEASE]),
-    Stage::new("linux-6.12", Tier::Release, &["test --kernel 6.12 bpf_programs", "test --kernel 6.12 datapaths --allow-flaky"]).with(&[DOCKER_28, RELEASE]),
-    Stage::new("linux-newest", Tier::Release, &["test --kernel newest bpf_programs", "test --kernel newest datapaths --allow-flaky"]).with(&[DOCKER_28, RELEASE]),
-    Stage::new("two-machines", Tier::Release, &["test --kernel 6.1 two_machines"]).with(&[RELEASE]),
-    Stage::new("arm64", Tier::Release, &["test --kernel 6.1 --arch arm64 smoke --allow-flaky"]).with(&[RELEASE]),
-    Stage::new("netpol", Tier::Release, &["judge netpol"]),
-    Stage::new("fuzz", Tier::Release, &["fuzz"]),
-    Stage::new("compose-seeds", Tier::Release, &["test networks::oracle"]).with(&[DOCKER_28, RELEASE, ("WEAVE_COMPOSE_SEEDS", "1-24")]),
-    Stage::new("reachability-seeds", Tier::Release, &["soak --only reachability"]),
-    Stage::new("simulator-seeds", Tier::Release, &["soak --only sim"]),
-    Stage::new("soak-traffic", Tier::Release, &["soak --only sleeve", "soak --only policy"]),
-    Stage::new("soak-faults", Tier::Release, &["soak --only chaos", "soak --only packaged", "soak --hostile"]),
-    Stage::new("soak-steady", Tier::Release, &["soak --only steady --minutes 60"]),
-    Stage::new("dist", Tier::Release, &["dist"]),
+    QualifyStage::new("long-tests", Tier::Release, &["test --tier release --allow-flaky"]),
+    QualifyStage::new("upgrade", Tier::Release, &["test rolling_upgrade"]),
+    QualifyStage::new("debian-12", Tier::Release, &["test servers::debian_12"]),
+    QualifyStage::new("debian-13", Tier::Release, &["test servers::debian_13"]),
+    QualifyStage::new("docker-20", Tier::Release, THREE_TIERS).with(&[DOCKER_20, RELEASE]),
+    QualifyStage::new("docker-26", Tier::Release, THREE_TIERS).with(&[DOCKER_26, RELEASE]),
+    QualifyStage::new("linux-5.10", Tier::Release, &["test --kernel 5.10 bpf_programs", "test --kernel 5.10 datapaths --allow-flaky"]).with(&[DOCKER_28, RELEASE]),
+    QualifyStage::new("linux-6.1", Tier::Release, &["test --kernel 6.1 bpf_programs", "test --kernel 6.1 datapaths --allow-flaky"]).with(&[DOCKER_28, RELEASE]),
+    QualifyStage::new("linux-6.12", Tier::Release, &["test --kernel 6.12 bpf_programs", "test --kernel 6.12 datapaths --allow-flaky"]).with(&[DOCKER_28, RELEASE]),
+    QualifyStage::new("linux-newest", Tier::Release, &["test --kernel newest bpf_programs", "test --kernel newest datapaths --allow-flaky"]).with(&[DOCKER_28, RELEASE]),
+    QualifyStage::new("two-machines", Tier::Release, &["test --kernel 6.1 two_machines"]).with(&[RELEASE]),
+    QualifyStage::new("arm64", Tier::Release, &["test --kernel 6.1 --arch arm64 smoke --allow-flaky"]).with(&[RELEASE]),
+    QualifyStage::new("netpol", Tier::Release, &["judge netpol"]),
+    QualifyStage::new("fuzz", Tier::Release, &["fuzz"]),
+    QualifyStage::new("compose-seeds", Tier::Release, &["test networks::oracle"]).with(&[DOCKER_28, RELEASE, ("WEAVE_COMPOSE_SEEDS", "1-24")]),
+    QualifyStage::new("reachability-seeds", Tier::Release, &["soak --only reachability"]),
+    QualifyStage::new("simulator-seeds", Tier::Release, &["soak --only sim"]),
+    QualifyStage::new("soak-traffic", Tier::Release, &["soak --only sleeve", "soak --only policy"]),
+    QualifyStage::new("soak-faults", Tier::Release, &["soak --only chaos", "soak --only packaged", "soak --hostile"]),
+    QualifyStage::new("soak-steady", Tier::Release, &["soak --only steady --minutes 60"]),
+    QualifyStage::new("dist", Tier::Release, &["dist"]),
 ];

@@ -16,7 +16,7 @@ const USE_BPF: [&str; 2] = ["weave-overlay", "weave-tests"];
 
 /// Test binary, as nextest lists it.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Binary {
+pub struct TestBinary {
     #[serde(rename = "binary-id")]
     pub id: String,
     /// Name of the crate, or of the target in `tests/`.
@@ -29,20 +29,22 @@ pub struct Binary {
 /// Test that runs in a process of its own.
 #[derive(Debug, Clone)]
 pub struct Test {
-    pub binary: Binary,
+    pub binary: TestBinary,
     /// `MODULE::FEATURE`.
     pub function: String,
     pub requirements: BTreeSet<Requirement>,
 }
 
-impl Binary {
-    /// Lists the tests. `shell` runs a script, here or in a virtual machine, and returns its output.
+impl TestBinary {
+    /// Lists the tests. `shell` runs a script, here or in a virtual machine, and returns its
+    /// output.
     ///
     /// # Errors
     /// If the binary fails, or a test is ignored for something other than its requirements.
     pub fn tests(&self, mut shell: impl FnMut(&str) -> Result<String>) -> Result<Vec<Test>> {
         let program = self.program();
-        // The harness tells why a test is ignored only when asked to run it. `none` keeps the list from being empty.
+        // The harness tells why a test is ignored only when asked to run it. `none` keeps the list
+        // from being empty.
         let output = shell(&format!(
             "{program} --list --format=terse &&
              {program} --format=pretty --exact none $({program} --list --ignored --format=terse | sed 's/: test$//')"

@@ -1,11 +1,12 @@
-//! Groups of end-to-end tests, which are run again on another kernel or engine. A group's name works like that of a test.
+//! Groups of end-to-end tests, which are run again on another kernel or engine. A group's name
+//! works like that of a test.
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::binaries::Test;
 
 /// Named selection of tests.
-pub struct Group {
+pub struct TestGroup {
     name: &'static str,
     /// Names of tests and modules.
     members: &'static [&'static str],
@@ -20,8 +21,8 @@ pub const IPVS: &str = "ipvs";
 /// Name of the group that the gate runs in a virtual machine.
 pub const ESP_AND_VERIFIER: &str = "esp-and-verifier";
 
-const GROUPS: [Group; 6] = [
-    Group {
+const GROUPS: [TestGroup; 6] = [
+    TestGroup {
         name: ESP_AND_VERIFIER,
         members: &[
             "esp::traffic_is_esp_in_all_lanes",
@@ -29,7 +30,7 @@ const GROUPS: [Group; 6] = [
         ],
         has_all_datapaths: false,
     },
-    Group {
+    TestGroup {
         name: SMOKE,
         members: &[
             "kernel::the_programs_load_and_carry_traffic",
@@ -39,7 +40,7 @@ const GROUPS: [Group; 6] = [
         has_all_datapaths: false,
     },
     // The other main tests of the datapaths that a developer's kernel may lack.
-    Group {
+    TestGroup {
         name: "core-datapaths",
         members: &[
             "esp::keys_and_the_password_change_without_a_lost_packet",
@@ -53,7 +54,7 @@ const GROUPS: [Group; 6] = [
         has_all_datapaths: false,
     },
     // The members run on every kernel, and use ESP or Open vSwitch if it has them.
-    Group {
+    TestGroup {
         name: "datapaths",
         members: &[
             "kernel",
@@ -63,13 +64,13 @@ const GROUPS: [Group; 6] = [
         ],
         has_all_datapaths: true,
     },
-    Group {
+    TestGroup {
         name: IPVS,
         members: &["kubernetes::ipvs"],
         has_all_datapaths: false,
     },
     // Engines differ most in when they call the plugin, and in what they have set up by then.
-    Group {
+    TestGroup {
         name: "container-start",
         members: &[
             "docker_lifecycle::containers_are_attached_before_their_command_starts",
@@ -88,7 +89,7 @@ const GROUPS: [Group; 6] = [
     },
 ];
 
-impl Group {
+impl TestGroup {
     /// Returns the group with this name.
     pub fn named(name: &str) -> Option<&'static Self> {
         GROUPS.iter().find(|group| group.name == name)
@@ -106,7 +107,7 @@ impl Group {
 
 /// Returns whether a test has this name, or is in the group, crate or module with this name.
 pub fn is_selected(test: &Test, name: &str) -> bool {
-    match Group::named(name) {
+    match TestGroup::named(name) {
         Some(group) => group.contains(test),
         None => test.matches(name),
     }
@@ -114,7 +115,7 @@ pub fn is_selected(test: &Test, name: &str) -> bool {
 
 /// Checks that a name, or each member of the group with that name, matches a test.
 pub fn check_exists(tests: &[Test], name: &str) -> Result<()> {
-    let names = Group::named(name).map_or(std::slice::from_ref(&name), |group| group.members);
+    let names = TestGroup::named(name).map_or(std::slice::from_ref(&name), |group| group.members);
     for name in names {
         ensure!(
             tests.iter().any(|test| test.matches(name)),

@@ -1,7 +1,8 @@
-//! `cargo xtask test --kernel`: runs tests in virtual machines, one at a time in each (docs/development.md).
+//! `cargo xtask test --kernel`: runs tests in virtual machines, one at a time in each
+//! (docs/development.md).
 //!
-//! The tests are built on this machine, and divided among a few virtual machines that boot the same kernel. With `--table`, the
-//! results also replace that kernel's row in the table of kernels.
+//! The tests are built on this machine, and divided among a few virtual machines that boot the same
+//! kernel. With `--table`, the results also replace that kernel's row in the table of kernels.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -10,11 +11,11 @@ use std::{fs, thread};
 use anyhow::{Context, Result, anyhow, ensure};
 
 use super::binaries::{END_TO_END, Test};
-use super::group::{self, ESP_AND_VERIFIER, Group, IPVS, SMOKE};
-use super::nextest::Build;
+use super::group::{self, ESP_AND_VERIFIER, IPVS, SMOKE, TestGroup};
+use super::nextest::TestBuild;
 use super::requirement::Requirement;
-use super::results::{Finished, Outcome};
-use super::{Results, Tier, build_programs, selection, tools, two_machines};
+use super::results::{CheckOutcome, FinishedCheck};
+use super::{CheckResults, Tier, build_programs, selection, tools, two_machines};
 use crate::setup_kubernetes;
 use crate::shell::{root, target};
 use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
@@ -24,17 +25,24 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(40 * 60);
 /// Largest number of machines at a time. Each may take 3 GB.
 const MAX_MACHINES: usize = 4;
 
-/// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
+/// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the
+/// table.
 const FEATURE: &str = "FEATURE ";
 /// Document with the table of kernels.
 const TABLE: &str = "docs/reference/kernels.md";
 
-/// Runs the tests selected by `name`, or all end-to-end tests, on each kernel. With `table`, runs the smoke group
-/// instead, and writes the results into the rows of these kernels in `TABLE`.
-pub fn run(results: &mut Results, kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) {
+/// Runs the tests selected by `name`, or all end-to-end tests, on each kernel. With `table`, runs
+/// the smoke group instead, and writes the results into the rows of these kernels in `TABLE`.
+pub fn run(
+    results: &mut CheckResults,
+    kernels: &[Kernel],
+    arch: Arch,
+    name: Option<&str>,
+    table: bool,
+) {
     let name = if table { Some(SMOKE) } else { name };
     for kernel in kernels {
-        let mut run = Run {
+        let mut run = KernelTestRun {
             label: format!("{kernel} {arch}"),
             features: Vec::new(),
         };
@@ -50,17 +58,17 @@ pub fn run(results: &mut Results, kernels: &[Kernel], arch: Arch, name: Option<&
 }
 
 /// Tests on one kernel.
-struct Run {
+struct KernelTestRun {
     /// Kernel and architecture, as on the command line.
     label: String,
     /// Cells of the kernel's row in the table, with the heading of each.
     features: Vec<(String, String)>,
 }
 
-impl Run {
+impl KernelTestRun {
     fn tests(
         &mut self,
-        results: &mut Results,
+        results: &mut CheckResults,
         kernel: Kernel,
         arch: Arch,
         name: Option<&str>,
@@ -102,7 +110,8 @@ impl Run {
         self.features
             .push(("release".to_owned(), guest.release.clone()));
 
-        // Everything is built first, because a machine does not notice when files of the host change.
+        // Everything is built first, because a machine does not notice when files of the host
+        // change.
         let programs = build_programs(&options, arch)?;
         drop(preparation);
 
@@ -117,7 +126,7 @@ impl Run {
             return Ok(());
         }
 
-        let build = Build::new(&options, arch)?;
+        let build = TestBuild::new(&options, arch)?;
 
         let mut machine = Machine::boot(&guest)?;
         let mut tests = Vec::new();
@@ -129,7 +138,7 @@ impl Run {
             tests = group::select(tests, name)?;
         }
 
-        let is_group = name.and_then(Group::named).is_some();
+        let is_group = name.and_then(TestGroup::named).is_some();
         let tests = results.runnable(tests, |requirement| match requirement {
             // These are too slow in an emulated machine, unless a test cannot run elsewhere.
             Requirement::Kubernetes => has_kubernetes,
@@ -157,21 +166,23 @@ impl Run {
         results.record(finished, |index| {
             let again =
                 Machine::boot(&guest).map(|mut machine| self.test(&mut machine, &tests[index]));
-            again.is_ok_and(|(result, _)| result.outcome == Outcome::Passed)
+            again.is_ok_and(|(result, _)| result.outcome == CheckOutcome::Passed)
         });
         Ok(())
     }
 
-    /// Divides the tests among `first` and further machines. Returns the result and the output of each, in their order.
+    /// Divides the tests among `first` and further machines. Returns the result and the output of
+    /// each, in their order.
     fn side_by_side(
         &self,
         guest: &Guest,
         first: Machine,
         tests: &[Test],
-    ) -> Result<Vec<(Finished, String)>> {
+    ) -> Result<Vec<(FinishedCheck, String)>> {
         let next = AtomicUsize::new(0);
 
-        // A machine often waits, so there is one more than there are processors. A single test isn't worth a boot.
+        // A machine often waits, so there is one more than there are processors. A single test
+        // isn't worth a boot.
         let machines = (thread::available_parallelism()?.get() + 1)
             .min(MAX_MACHINES)
             .min(tests.len().div_ceil(2));
@@ -194,15 +205,15 @@ impl Run {
         })
     }
 
-    /// Runs the test at the shared index `next` until none is left, and boots a machine whenever there is no `idle` one. Returns
-    /// each test's index with its result and output.
+    /// Runs the test at the shared index `next` until none is left, and boots a machine whenever
+    /// there is no `idle` one. Returns each test's index with its result and output.
     fn run_remaining(
         &self,
         guest: &Guest,
         mut idle: Option<Machine>,
         tests: &[Test],
         next: &AtomicUsize,
-    ) -> Result<Vec<(usize, (Finished, String))>> {
+    ) -> Result<Vec<(usize, (FinishedCheck, String))>> {
         let mut done = Vec::new();
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
@@ -214,7 +225,7 @@ impl Run {
             let (result, output) = self.test(&mut machine, test);
 
             // After a failure, the machine may be useless.
-            if result.outcome == Outcome::Passed {
+            if result.outcome == CheckOutcome::Passed {
                 idle = Some(machine);
             }
             done.push((index, (result, output)));
@@ -222,7 +233,7 @@ impl Run {
     }
 
     /// Runs one test, and returns its result and its output.
-    fn test(&self, machine: &mut Machine, test: &Test) -> (Finished, String) {
+    fn test(&self, machine: &mut Machine, test: &Test) -> (FinishedCheck, String) {
         let start = Instant::now();
         let mut output = String::new();
         let result =
@@ -234,7 +245,7 @@ impl Run {
         (self.finish(&test.function, start, result), output)
     }
 
-    fn finish(&self, test: &str, start: Instant, result: Result<()>) -> Finished {
+    fn finish(&self, test: &str, start: Instant, result: Result<()>) -> FinishedCheck {
         let time = start.elapsed();
         let seconds = time.as_secs_f64();
         match &result {
@@ -242,20 +253,23 @@ impl Run {
             Err(error) => println!("  FAIL [{seconds:>6.1}s] {test}\n{error:#}"),
         }
 
-        Finished {
+        FinishedCheck {
             name: format!("{}: {test}", self.label),
             outcome: if result.is_ok() {
-                Outcome::Passed
+                CheckOutcome::Passed
             } else {
-                Outcome::Failed
+                CheckOutcome::Failed
             },
             time,
         }
     }
 
-    /// Replaces the kernel's row in the table, or adds it. The table's headings select the features.
-    fn write_row(&mut self, tests: &[Finished]) -> Result<()> {
-        let passed = tests.iter().filter(|test| test.outcome == Outcome::Passed);
+    /// Replaces the kernel's row in the table, or adds it. The table's headings select the
+    /// features.
+    fn write_row(&mut self, tests: &[FinishedCheck]) -> Result<()> {
+        let passed = tests
+            .iter()
+            .filter(|test| test.outcome == CheckOutcome::Passed);
         let summary = format!("{} of {} passed", passed.count(), tests.len());
         self.features.push(("smoke group".to_owned(), summary));
         self.features

@@ -21,18 +21,19 @@ use crate::shell::{as_root, cargo, stdout_of};
 use crate::vm::Arch;
 use crate::{build, setup, setup_kubernetes};
 use binaries::{END_TO_END, Test};
-use nextest::Build;
+use nextest::TestBuild;
 use requirement::Requirement;
-use results::Outcome;
-pub use results::Results;
+use results::CheckOutcome;
+pub use results::CheckResults;
 pub use tier::Tier;
 
-/// If this environment variable is set, the lab's hosts run the release build instead of a development build.
+/// If this environment variable is set, the lab's hosts run the release build instead of a
+/// development build.
 pub(crate) const RELEASE_VARIABLE: &str = "WEAVE_LAB_RELEASE";
 
 /// Tests to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope<'a> {
+pub enum TestScope<'a> {
     /// The tests of exactly this tier.
     Tier(Tier),
     /// The test, module, crate or group with this name.
@@ -40,8 +41,8 @@ pub enum Scope<'a> {
 }
 
 /// Runs tests, and adds their outcomes to `results`. Only a failed setup or build stops the run.
-pub fn run(results: &mut Results, scope: Scope) {
-    if let Scope::Tier(tier) = scope
+pub fn run(results: &mut CheckResults, scope: TestScope) {
+    if let TestScope::Tier(tier) = scope
         && results
             .stage("Setup", |results| set_up(results, tier))
             .is_none()
@@ -54,7 +55,7 @@ pub fn run(results: &mut Results, scope: Scope) {
     };
 
     // rustdoc reads every library again to find the few examples, which is too slow for the gate.
-    if scope == Scope::Tier(Tier::Nightly) {
+    if scope == TestScope::Tier(Tier::Nightly) {
         results.stage("Examples in doc comments", |_| {
             stdout_of(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))
         });
@@ -78,7 +79,8 @@ pub fn run(results: &mut Results, scope: Scope) {
     }
     if !kubernetes.is_empty() {
         results.stage("Tests with Kubernetes", |results| {
-            // Without a source, a failed download would make the tests run on a much older Kubernetes.
+            // Without a source, a failed download would make the tests run on a much older
+            // Kubernetes.
             let source = results
                 .is_strict
                 .then_some(setup_kubernetes::Source::CondaForge);
@@ -88,8 +90,9 @@ pub fn run(results: &mut Results, scope: Scope) {
     }
 }
 
-/// Installs all tools before the build, so that a question or a missing package doesn't come after minutes.
-fn set_up(results: &mut Results, tier: Tier) -> Result<()> {
+/// Installs all tools before the build, so that a question or a missing package doesn't come after
+/// minutes.
+fn set_up(results: &mut CheckResults, tier: Tier) -> Result<()> {
     if is_met(Requirement::Root) {
         tools::install(results, tier)?;
     }
@@ -110,7 +113,8 @@ fn is_met(requirement: Requirement) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-/// Builds the targets that Cargo's `options` select, and the `weave-ctl` under test. Returns the directory of the latter.
+/// Builds the targets that Cargo's `options` select, and the `weave-ctl` under test. Returns the
+/// directory of the latter.
 fn build_programs(options: &[String], arch: Arch) -> Result<PathBuf> {
     let development = build::programs_with(options, arch)?;
     if std::env::var_os(RELEASE_VARIABLE).is_none() {
@@ -124,10 +128,10 @@ fn build_programs(options: &[String], arch: Arch) -> Result<PathBuf> {
 }
 
 /// Builds the selected tests and the programs that they start.
-fn build_tests(results: &mut Results, scope: Scope) -> Result<(Build, Vec<Test>)> {
+fn build_tests(results: &mut CheckResults, scope: TestScope) -> Result<(TestBuild, Vec<Test>)> {
     let options = match scope {
-        Scope::Named(name) => selection::cargo_options(name)?,
-        Scope::Tier(_) => vec!["--workspace".to_owned(), "--tests".to_owned()],
+        TestScope::Named(name) => selection::cargo_options(name)?,
+        TestScope::Tier(_) => vec!["--workspace".to_owned(), "--tests".to_owned()],
     };
 
     if options
@@ -139,7 +143,7 @@ fn build_tests(results: &mut Results, scope: Scope) -> Result<(Build, Vec<Test>)
         build::embedded()?;
     }
 
-    let build = Build::new(&options, Arch::HOST)?;
+    let build = TestBuild::new(&options, Arch::HOST)?;
     let mut tests = Vec::new();
     for binary in &build.binaries {
         tests.extend(binary.tests(|script| stdout_of(Command::new("sh").args(["-c", script])))?);
@@ -158,8 +162,8 @@ fn build_tests(results: &mut Results, scope: Scope) -> Result<(Build, Vec<Test>)
     }
 
     let tests = match scope {
-        Scope::Named(name) => group::select(tests, name)?,
-        Scope::Tier(tier) => {
+        TestScope::Named(name) => group::select(tests, name)?,
+        TestScope::Tier(tier) => {
             tier::check_declarations(&tests)?;
             results.of_tier(tests, tier)
         }
@@ -168,9 +172,9 @@ fn build_tests(results: &mut Results, scope: Scope) -> Result<(Build, Vec<Test>)
 }
 
 fn run_tests(
-    results: &mut Results,
-    scope: Scope,
-    build: &Build,
+    results: &mut CheckResults,
+    scope: TestScope,
+    build: &TestBuild,
     tests: Vec<Test>,
     report: &str,
 ) -> Result<()> {
@@ -179,11 +183,11 @@ fn run_tests(
         .flat_map(|test| test.requirements.clone())
         .collect();
     let directory = match scope {
-        Scope::Tier(tier) => format!("{tier}-tier"),
-        Scope::Named(_) => "selected".to_owned(),
+        TestScope::Tier(tier) => format!("{tier}-tier"),
+        TestScope::Named(_) => "selected".to_owned(),
     };
 
-    let is_named = matches!(scope, Scope::Named(_));
+    let is_named = matches!(scope, TestScope::Named(_));
     if is_named && !requirements.is_empty() {
         tools::install(
             results,
@@ -214,7 +218,11 @@ fn run_tests(
                 &tests[index..=index],
                 &format!("{directory}/repeated-{name}"),
             );
-            again.is_ok_and(|finished| finished.iter().all(|test| test.outcome == Outcome::Passed))
+            again.is_ok_and(|finished| {
+                finished
+                    .iter()
+                    .all(|test| test.outcome == CheckOutcome::Passed)
+            })
         },
     );
     Ok(())

@@ -9,32 +9,33 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
-use super::binaries::{Binary, Test};
-use super::results::{Finished, Outcome};
+use super::binaries::{Test, TestBinary};
+use super::results::{CheckOutcome, FinishedCheck};
 use crate::build::development_cargo;
 use crate::setup;
 use crate::shell::{cargo, is_root, root, stdout_of, target};
 use crate::vm::Arch;
 
-/// Slots for each processor, of which a test takes as many as its weight. Tests with hosts often wait.
+/// Slots for each processor, of which a test takes as many as its weight. Tests with hosts often
+/// wait.
 const SLOTS_PER_PROCESSOR: usize = 8;
 /// Exit status of nextest if tests have failed.
 const TESTS_FAILED: i32 = 100;
 
 /// Test binaries that are built.
-pub struct Build {
-    pub binaries: Vec<Binary>,
+pub struct TestBuild {
+    pub binaries: Vec<TestBinary>,
     /// Files with which nextest runs them without Cargo, which must not run as root.
     directory: PathBuf,
 }
 
 #[derive(Deserialize)]
-struct List {
+struct NextestBinaryList {
     #[serde(rename = "rust-binaries")]
-    binaries: BTreeMap<String, Binary>,
+    binaries: BTreeMap<String, TestBinary>,
 }
 
-impl Build {
+impl TestBuild {
     /// Builds the test binaries that Cargo's `options` select.
     pub fn new(options: &[String], arch: Arch) -> Result<Self> {
         let build = development_cargo(arch, "list");
@@ -67,7 +68,7 @@ impl Build {
             format!("store.dir = {directory:?}"),
         )?;
 
-        let binaries = serde_json::from_str::<List>(&list)?
+        let binaries = serde_json::from_str::<NextestBinaryList>(&list)?
             .binaries
             .into_values()
             .collect();
@@ -81,7 +82,7 @@ impl Build {
     ///
     /// # Errors
     /// If nextest has not run all of them. A test that fails is no error.
-    pub fn run(&self, tests: &[Test], report: &str) -> Result<Vec<Finished>> {
+    pub fn run(&self, tests: &[Test], report: &str) -> Result<Vec<FinishedCheck>> {
         let processors = std::thread::available_parallelism()?.get();
         let needs_root = tests.iter().any(Test::needs_root);
         let slots = if needs_root {
@@ -91,7 +92,8 @@ impl Build {
         };
         let prefix: &[&str] = match (needs_root, is_root()) {
             (true, false) => &["sudo", "--preserve-env", "--"],
-            // A test that has not declared its need for root must fail here too, not only for other users.
+            // A test that has not declared its need for root must fail here too, not only for other
+            // users.
             (false, true) => &[
                 "setpriv",
                 "--bounding-set=-all,+dac_override",
@@ -156,14 +158,14 @@ impl Build {
     }
 }
 
-impl Drop for Build {
+impl Drop for TestBuild {
     fn drop(&mut self) {
         let _only_disk_space = fs::remove_dir_all(&self.directory);
     }
 }
 
 /// Returns the result of each test, from a report in JUnit's format.
-fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
+fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<FinishedCheck>> {
     let document = roxmltree::Document::parse(xml)?;
     let cases: BTreeMap<_, _> = document
         .descendants()
@@ -189,12 +191,12 @@ fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
         }
 
         let seconds = case.attribute("time").unwrap_or("0").parse()?;
-        results.push(Finished {
+        results.push(FinishedCheck {
             name: test.name(),
             outcome: if has_failed || !has_finished {
-                Outcome::Failed
+                CheckOutcome::Failed
             } else {
-                Outcome::Passed
+                CheckOutcome::Passed
             },
             time: Duration::try_from_secs_f64(seconds)?,
         });

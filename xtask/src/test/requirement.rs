@@ -1,7 +1,8 @@
 //! Requirements of tests, which are the only reasons to skip one.
 //!
-//! A test declares them as `#[ignore = "needs root, ESP"]`. Plain `cargo test` then reports it as ignored, and
-//! `cargo xtask test` runs it where they are met. A test never skips itself, because it would count as passed.
+//! A test declares them as `#[ignore = "needs root, ESP"]`. Plain `cargo test` then reports it as
+//! ignored, and `cargo xtask test` runs it where they are met. A test never skips itself, because
+//! it would count as passed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -119,8 +120,8 @@ impl Requirement {
         matches!(self, Self::Esp | Self::Netkit | Self::OpenVswitch)
     }
 
-    /// Returns whether even a strict run may skip tests for lack of this: it depends on the kernel, or on a long build
-    /// that has its own stage. The setup should have provided anything else.
+    /// Returns whether even a strict run may skip tests for lack of this: it depends on the kernel,
+    /// or on a long build that has its own stage. The setup should have provided anything else.
     pub fn may_be_missing(self) -> bool {
         let depends_on_kernel = self.is_datapath()
             || matches!(
@@ -130,7 +131,8 @@ impl Requirement {
         depends_on_kernel || self.build().is_some()
     }
 
-    /// Returns the long build that meets this requirement. Its tests run only by name, each as a stage of `qualify`.
+    /// Returns the long build that meets this requirement. Its tests run only by name, each as a
+    /// stage of `qualify`.
     pub fn build(self) -> Option<fn() -> Result<()>> {
         match self {
             Self::WholeMachines => Some(servers::prepare),
@@ -144,8 +146,8 @@ impl Requirement {
         self != Self::Promtool
     }
 
-    /// Returns a shell command that succeeds if the requirement is met. It changes nothing on the machine, and
-    /// does not use weave's own probes, which are under test.
+    /// Returns a shell command that succeeds if the requirement is met. It changes nothing on the
+    /// machine, and does not use weave's own probes, which are under test.
     pub fn probe(self) -> String {
         let script = match self {
             Self::Root => "true",

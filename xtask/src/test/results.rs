@@ -10,7 +10,7 @@ use anyhow::Result;
 use super::binaries::Test;
 use super::requirement::Requirement;
 use super::tier::Tier;
-use crate::packages::Declined;
+use crate::packages::InstallationDeclined;
 use crate::shell::heading;
 
 /// Number of slow tests in the summary.
@@ -19,12 +19,13 @@ const SLOWEST: usize = 5;
 const MAX_NAMED: usize = 25;
 /// Largest number of failed tests in a stage that are repeated. More do not fail by chance.
 const MAX_REPEATED: usize = 3;
-/// Part of the names of the tests that follow the manual. They are never repeated, because a reader gets one attempt.
+/// Part of the names of the tests that follow the manual. They are never repeated, because a reader
+/// gets one attempt.
 const MANUAL_TESTS: &str = "documents::";
 
 /// Result of a test or a stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CheckOutcome {
     Passed,
     Failed,
     /// Failed beside other tests, and passed alone.
@@ -33,13 +34,13 @@ pub enum Outcome {
 
 /// Test or stage that has run.
 #[derive(Debug)]
-pub struct Finished {
+pub struct FinishedCheck {
     pub name: String,
-    pub outcome: Outcome,
+    pub outcome: CheckOutcome,
     pub time: Duration,
 }
 
-impl Finished {
+impl FinishedCheck {
     fn print_time(&self) {
         println!("{:>7.1} s  {}", self.time.as_secs_f64(), self.name);
     }
@@ -47,20 +48,21 @@ impl Finished {
 
 /// Results of all stages and tests.
 #[derive(Default)]
-pub struct Results {
+pub struct CheckResults {
     /// Whether a missing tool fails the run.
     pub(super) is_strict: bool,
     /// Errors of the tools that could not be installed.
     missing_tools: Vec<String>,
-    stages: Vec<Finished>,
-    pub tests: Vec<Finished>,
+    stages: Vec<FinishedCheck>,
+    pub tests: Vec<FinishedCheck>,
     skipped: BTreeMap<Requirement, Vec<String>>,
     /// Number of tests in each tier after the one that has run.
     later: BTreeMap<Tier, usize>,
 }
 
-impl Results {
-    /// Starts a run. A strict one fails if a tool is missing; any other lists the tests that it has left out.
+impl CheckResults {
+    /// Starts a run. A strict one fails if a tool is missing; any other lists the tests that it has
+    /// left out.
     pub fn new(is_strict: bool) -> Self {
         Self {
             is_strict,
@@ -74,7 +76,7 @@ impl Results {
     /// If that has failed, and the run is strict or the user has declined.
     pub fn optional(&mut self, installation: Result<()>) -> Result<()> {
         match installation {
-            Err(error) if !self.is_strict && !error.is::<Declined>() => {
+            Err(error) if !self.is_strict && !error.is::<InstallationDeclined>() => {
                 println!("  left out: {error:#}");
                 self.missing_tools.push(format!("{error:#}"));
                 Ok(())
@@ -99,12 +101,12 @@ impl Results {
             Ok(_) => println!("done after {:.1} s", time.as_secs_f64()),
             Err(error) => println!("FAILED: {error:#}"),
         }
-        self.stages.push(Finished {
+        self.stages.push(FinishedCheck {
             name: name.to_owned(),
             outcome: if result.is_ok() {
-                Outcome::Passed
+                CheckOutcome::Passed
             } else {
-                Outcome::Failed
+                CheckOutcome::Failed
             },
             time,
         });
@@ -144,12 +146,13 @@ impl Results {
         runnable
     }
 
-    /// Records a test that cannot run. A strict run counts it as failed if the setup should have prevented that.
+    /// Records a test that cannot run. A strict run counts it as failed if the setup should have
+    /// prevented that.
     fn skip(&mut self, test: String, lacking: Requirement) {
         if self.is_strict && !lacking.may_be_missing() {
-            self.tests.push(Finished {
+            self.tests.push(FinishedCheck {
                 name: format!("{test}, which needs {lacking}"),
-                outcome: Outcome::Failed,
+                outcome: CheckOutcome::Failed,
                 time: Duration::ZERO,
             });
         } else {
@@ -157,46 +160,52 @@ impl Results {
         }
     }
 
-    /// Records the results of tests that have run side by side. `passes_alone` repeats the test with that index, which
-    /// tells a race from a plain fault.
-    pub fn record(&mut self, finished: Vec<Finished>, mut passes_alone: impl FnMut(usize) -> bool) {
+    /// Records the results of tests that have run side by side. `passes_alone` repeats the test
+    /// with that index, which tells a race from a plain fault.
+    pub fn record(
+        &mut self,
+        finished: Vec<FinishedCheck>,
+        mut passes_alone: impl FnMut(usize) -> bool,
+    ) {
         let failures = finished
             .iter()
-            .filter(|test| test.outcome == Outcome::Failed)
+            .filter(|test| test.outcome == CheckOutcome::Failed)
             .count();
         let repeats = finished.len() > 1 && failures <= MAX_REPEATED;
 
         for (index, mut test) in finished.into_iter().enumerate() {
-            if repeats && test.outcome == Outcome::Failed && !test.name.contains(MANUAL_TESTS) {
+            if repeats && test.outcome == CheckOutcome::Failed && !test.name.contains(MANUAL_TESTS)
+            {
                 println!("\n{} has failed, and is repeated alone", test.name);
                 if passes_alone(index) {
-                    test.outcome = Outcome::Flaky;
+                    test.outcome = CheckOutcome::Flaky;
                 }
             }
             self.tests.push(test);
         }
     }
 
-    fn with_outcome(&self, outcome: Outcome) -> impl Iterator<Item = &Finished> {
+    fn with_outcome(&self, outcome: CheckOutcome) -> impl Iterator<Item = &FinishedCheck> {
         self.stages
             .iter()
             .chain(&self.tests)
             .filter(move |finished| finished.outcome == outcome)
     }
 
-    /// Prints times, all that has not passed, and the totals as the last line. Returns the exit status of the run.
+    /// Prints times, all that has not passed, and the totals as the last line. Returns the exit
+    /// status of the run.
     pub fn summarize(mut self, allows_flaky: bool) -> ExitCode {
         let total: Duration = self.stages.iter().map(|stage| stage.time).sum();
         heading(&format!("Summary, after {} s", total.as_secs()));
 
         self.tests.sort_by_key(|test| Reverse(test.time));
-        self.stages.iter().for_each(Finished::print_time);
+        self.stages.iter().for_each(FinishedCheck::print_time);
         if self.tests.len() > SLOWEST {
             println!("Slowest tests:");
             self.tests
                 .iter()
                 .take(SLOWEST)
-                .for_each(Finished::print_time);
+                .for_each(FinishedCheck::print_time);
         }
 
         for error in &self.missing_tools {
@@ -215,23 +224,23 @@ impl Results {
             );
         }
 
-        for test in self.with_outcome(Outcome::Flaky) {
+        for test in self.with_outcome(CheckOutcome::Flaky) {
             println!(
                 "FLAKY: {} failed beside other tests, and passed alone: look for a race",
                 test.name
             );
         }
-        for failure in self.with_outcome(Outcome::Failed) {
+        for failure in self.with_outcome(CheckOutcome::Failed) {
             println!("FAILED: {}", failure.name);
         }
 
         let passed = self
             .tests
             .iter()
-            .filter(|test| test.outcome == Outcome::Passed)
+            .filter(|test| test.outcome == CheckOutcome::Passed)
             .count();
-        let failed = self.with_outcome(Outcome::Failed).count();
-        let flaky = self.with_outcome(Outcome::Flaky).count();
+        let failed = self.with_outcome(CheckOutcome::Failed).count();
+        let flaky = self.with_outcome(CheckOutcome::Flaky).count();
         let skipped: usize = self.skipped.values().map(Vec::len).sum();
         if self.tests.is_empty() {
             println!("{failed} of {} steps failed", self.stages.len());
@@ -254,17 +263,17 @@ mod tests {
     #[test]
     fn a_failed_download_fails_only_a_strict_run() {
         for (is_strict, expected) in [(false, ExitCode::SUCCESS), (true, ExitCode::FAILURE)] {
-            let mut download = Results::new(is_strict);
+            let mut download = CheckResults::new(is_strict);
             download.stage("Setup", |results| {
                 results.optional(Err(anyhow::anyhow!("no mirror")))
             });
             assert_eq!(download.summarize(true), expected);
 
-            let mut missing_tool = Results::new(is_strict);
+            let mut missing_tool = CheckResults::new(is_strict);
             missing_tool.skip("compose".to_owned(), Requirement::Compose2);
             assert_eq!(missing_tool.summarize(true), expected);
 
-            let mut missing_kernel_feature = Results::new(is_strict);
+            let mut missing_kernel_feature = CheckResults::new(is_strict);
             missing_kernel_feature.skip("esp".to_owned(), Requirement::Esp);
             assert_eq!(missing_kernel_feature.summarize(true), ExitCode::SUCCESS);
         }
@@ -276,17 +285,17 @@ mod tests {
             "e2e::dns::lookup",
             "e2e::documents::guides::getting_started",
         ]
-        .map(|name| Finished {
+        .map(|name| FinishedCheck {
             name: name.to_owned(),
-            outcome: Outcome::Failed,
+            outcome: CheckOutcome::Failed,
             time: Duration::ZERO,
         });
 
-        let mut results = Results::default();
+        let mut results = CheckResults::default();
         results.record(finished.into(), |_| true);
 
-        let outcomes: Vec<Outcome> = results.tests.iter().map(|test| test.outcome).collect();
-        assert_eq!(outcomes, [Outcome::Flaky, Outcome::Failed]);
+        let outcomes: Vec<CheckOutcome> = results.tests.iter().map(|test| test.outcome).collect();
+        assert_eq!(outcomes, [CheckOutcome::Flaky, CheckOutcome::Failed]);
     }
 
     #[test]
@@ -298,18 +307,21 @@ mod tests {
             (MAX_REPEATED, true, true, ExitCode::SUCCESS),
             (MAX_REPEATED + 1, true, true, ExitCode::FAILURE),
         ] {
-            let test = |number: usize| Finished {
+            let test = |number: usize| FinishedCheck {
                 name: number.to_string(),
                 outcome: if number < failures {
-                    Outcome::Failed
+                    CheckOutcome::Failed
                 } else {
-                    Outcome::Passed
+                    CheckOutcome::Passed
                 },
                 time: Duration::ZERO,
             };
-            let mut results = Results::default();
+            let mut results = CheckResults::default();
             results.record((0..10).map(test).collect(), |_| passes_alone);
-            assert_eq!(results.with_outcome(Outcome::Passed).count(), 10 - failures);
+            assert_eq!(
+                results.with_outcome(CheckOutcome::Passed).count(),
+                10 - failures
+            );
             assert_eq!(results.summarize(allows_flaky), expected);
         }
     }

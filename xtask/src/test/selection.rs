@@ -1,5 +1,5 @@
-//! Selection of tests by the name given to `cargo xtask test`. Names are looked up in the sources, so that only the
-//! necessary binaries are built.
+//! Selection of tests by the name given to `cargo xtask test`. Names are looked up in the sources,
+//! so that only the necessary binaries are built.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use serde::Deserialize;
 
 use super::binaries::END_TO_END;
-use super::group::Group;
+use super::group::TestGroup;
 use crate::shell::{cargo, stdout_of};
 
 /// Relevant part of the output of `cargo metadata`.
@@ -31,8 +31,8 @@ struct Target {
     test: bool,
 }
 
-/// Returns the options with which Cargo builds the tests called `name`: a group, a crate, a file in a directory `tests`, or
-/// a test.
+/// Returns the options with which Cargo builds the tests called `name`: a group, a crate, a file in
+/// a directory `tests`, or a test.
 ///
 /// # Errors
 /// If there are no such tests.
@@ -41,7 +41,7 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
         stdout_of(cargo().args(["metadata", "--no-deps", "--format-version=1", "--locked"]))?;
     let packages = serde_json::from_str::<Metadata>(&metadata)?.packages;
 
-    let name = if Group::named(name).is_some() {
+    let name = if TestGroup::named(name).is_some() {
         END_TO_END
     } else {
         name
@@ -77,7 +77,8 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
 
     let options: &[&str] = match found[..] {
         [(_, target)] if target.is("bin") => &["--workspace", "--bin", &target.name],
-        // `--workspace` would build the tests of all libraries. These two packages have none, but select the same features.
+        // `--workspace` would build the tests of all libraries. These two packages have none, but
+        // select the same features.
         [(package, _)] => &[
             "--package=weave-ctl",
             "--package=xtask-lab",
@@ -102,8 +103,8 @@ impl Target {
             || (has_modules && self.src_path.with_file_name(format!("{name}.rs")).exists())
     }
 
-    /// Returns true if the target's sources contain the text. A file in `tests` includes the directory of its name;
-    /// other targets include all files in the directory of their root file.
+    /// Returns true if the target's sources contain the text. A file in `tests` includes the
+    /// directory of its name; other targets include all files in the directory of their root file.
     fn contains(&self, text: &str) -> bool {
         match self.src_path.parent() {
             Some(directory) if !self.is("test") || self.src_path.ends_with("main.rs") => {

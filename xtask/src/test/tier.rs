@@ -1,4 +1,5 @@
-//! The tier of each test. These tables alone decide which command runs a test; the clock and the machine don't.
+//! The tier of each test. These tables alone decide which command runs a test; the clock and the
+//! machine don't.
 
 use std::fmt;
 
@@ -10,7 +11,8 @@ use super::group;
 /// Set of tests that one command runs. Each test is in exactly one tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Tier {
-    /// Unit and BPF tests, a few simulations, and the claims of README and the tutorial: `cargo xtask test`
+    /// Unit and BPF tests, a few simulations, and the claims of README and the tutorial: `cargo
+    /// xtask test`
     First,
     /// A fixed choice of other tests, which `.ci/run` adds before a merge
     Gate,
@@ -20,8 +22,8 @@ pub enum Tier {
     Release,
 }
 
-/// Tiers by the name of a test, module, group, test program or crate. The last line that matches a test counts, and a test without
-/// any is in the first tier.
+/// Tiers by the name of a test, module, group, test program or crate. The last line that matches a
+/// test counts, and a test without any is in the first tier.
 #[rustfmt::skip]
 const DECLARATIONS: &[(&str, Tier)] = &[
     (END_TO_END, Tier::Nightly),
@@ -36,24 +38,28 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("sim_policy", Tier::First),
     ("sim_protocol", Tier::First),
     ("upgrade::map_layout", Tier::First),
-    // README: one command joins a host, also from behind NAT, and containers find each other by name.
+    // README: one command joins a host, also from behind NAT, and containers find each other by
+    // name.
     ("documents::guides::getting_started", Tier::First),
     ("documents::guides::home_and_cloud", Tier::First),
     ("documents::tests", Tier::First),
-    // README: Compose files, policies, sandboxes, the cause of a failure, the map, and the migration.
+    // README: Compose files, policies, sandboxes, the cause of a failure, the map, and the
+    // migration.
     ("documents::guides::compose_on_three_servers", Tier::First),
     ("reachability::a_member_with_dockers_plugin_and_expose_follows_the_model", Tier::First),
     ("reachability::tests", Tier::First),
     ("documents::guides::sandbox_and_troubleshooting", Tier::First),
     ("inspect::a_suggested_policy_allows_what_was_seen_and_nothing_else", Tier::First),
     ("documents::guides::leaving_weave_net", Tier::First),
-    // README: containerd. podman and Kubernetes use the same plugin, and their own tests install much more.
+    // README: containerd. podman and Kubernetes use the same plugin, and their own tests install
+    // much more.
     ("cni_runtimes::containerd_attaches_pods", Tier::First),
     // README: encryption, the fast path in trusted subnets, and the line for developers.
     ("nat::a_relay_never_has_the_plain_text", Tier::First),
     ("e2e::kernel", Tier::First),
     ("documents::the_line_for_developers_launches_the_fast_path", Tier::First),
-    // Of twelve faults that were planted on purpose, these modules caught the three that the first tier missed.
+    // Of twelve faults that were planted on purpose, these modules caught the three that the first
+    // tier missed.
     ("sim_networks", Tier::Gate),
     ("sim_restore", Tier::Gate),
     ("e2e::multicast", Tier::Gate),
@@ -67,7 +73,8 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("documents::reverse_proxy::twenty_deployments_lose_no_request", Tier::Release),
     // Traefik is a large download.
     ("documents::reverse_proxy::traefik_follows_replicas_on_other_hosts", Tier::Release),
-    // So are Ansible and cloud-init, and these guides take minutes. Other tests run the commands in them.
+    // So are Ansible and cloud-init, and these guides take minutes. Other tests run the commands in
+    // them.
     ("documents::guides::a_cluster_with_ansible", Tier::Release),
     ("documents::guides::autoscaling_with_cloud_init", Tier::Release),
     // Each keeps a Kubernetes cluster busy for minutes.
@@ -119,7 +126,8 @@ impl fmt::Display for Tier {
     }
 }
 
-/// Checks the declarations against all tests of the workspace, so that a renamed test doesn't change its tier unnoticed.
+/// Checks the declarations against all tests of the workspace, so that a renamed test doesn't
+/// change its tier unnoticed.
 ///
 /// # Errors
 /// If a declaration matches no test.

@@ -1,5 +1,5 @@
-//! Test in which two virtual machines are two hosts with a password: each has its own kernel, and a network card
-//! instead of a veth pair. `two_machines.sh` has the commands of each step.
+//! Test in which two virtual machines are two hosts with a password: each has its own kernel, and a
+//! network card instead of a veth pair. `two_machines.sh` has the commands of each step.
 
 use std::path::Path;
 
@@ -23,8 +23,8 @@ const STEPS: [&str; 9] = [
     "check_capture",
 ];
 
-/// Checks that containers exchange packets of both families as ESP only, and lose none while password and keys change.
-/// The hosts use IPv4 first, and then IPv6.
+/// Checks that containers exchange packets of both families as ESP only, and lose none while
+/// password and keys change. The hosts use IPv4 first, and then IPv6.
 pub fn run(guest: &Guest, programs: &Path) -> Result<()> {
     let mut machines = Machine::boot_pair(guest)?;
     let programs = quote(&programs.to_string_lossy());
@@ -44,7 +44,8 @@ pub fn run(guest: &Guest, programs: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs one function of the script on each machine in turn. `programs` is a directory, quoted for the shell.
+/// Runs one function of the script on each machine in turn. `programs` is a directory, quoted for
+/// the shell.
 fn run_step(machines: &mut [Machine; 2], programs: &str, network: &str, step: &str) -> Result<()> {
     println!("    {}", step.replace('_', " "));
 

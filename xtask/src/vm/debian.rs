@@ -1,5 +1,5 @@
-//! Downloads and unpacks Debian packages of any release and architecture, without installing them. apt uses package
-//! lists of its own for that, and checks signatures as usual.
+//! Downloads and unpacks Debian packages of any release and architecture, without installing them.
+//! apt uses package lists of its own for that, and checks signatures as usual.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,12 +17,12 @@ const MIRROR_VARIABLE: &str = "DEBIAN_MIRROR";
 pub const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// Package lists and downloads in a temporary directory, which is removed with this value.
-pub struct Archive {
+pub struct DebianArchive {
     directory: PathBuf,
     arch: Arch,
 }
 
-impl Archive {
+impl DebianArchive {
     /// Programs and files without which no archive can be used.
     pub const TOOLS: [Program<'static>; 3] = [
         Program::new("apt-get", "apt"),
@@ -30,7 +30,8 @@ impl Archive {
         Program::new(KEYRING, "debian-archive-keyring"),
     ];
 
-    /// Downloads the package lists of `suites`, such as `bookworm-security`, into a new directory below `parent`.
+    /// Downloads the package lists of `suites`, such as `bookworm-security`, into a new directory
+    /// below `parent`.
     pub fn open(parent: &Path, arch: Arch, suites: &[&str]) -> Result<Self> {
         let directory = parent.join("apt");
         for part in ["lists/partial", "archives/partial"] {
@@ -47,8 +48,8 @@ impl Archive {
         fs::write(directory.join("status"), "")?;
 
         let archive = Self { directory, arch };
-        // The exit status is ignored, because one available suite is enough. If all are missing, the search for a
-        // package fails later.
+        // The exit status is ignored, because one available suite is enough. If all are missing,
+        // the search for a package fails later.
         archive.apt("apt-get").args(["update", "-qq"]).status()?;
         Ok(archive)
     }
@@ -100,7 +101,8 @@ impl Archive {
         run(self.apt("apt-get").args(["download", "-qq"]).args(packages))
     }
 
-    /// Downloads packages with their dependencies. Those that this host has installed are left out if `for_host`.
+    /// Downloads packages with their dependencies. Those that this host has installed are left out
+    /// if `for_host`.
     pub fn download_with_dependencies(&self, packages: &[&str], for_host: bool) -> Result<()> {
         if for_host {
             fs::copy("/var/lib/dpkg/status", self.directory.join("status"))?;
@@ -114,7 +116,8 @@ impl Archive {
         run(self.apt("apt-get").args(options).args(packages))
     }
 
-    /// Unpacks all downloaded packages, without the files that match one of tar's patterns in `excluded`.
+    /// Unpacks all downloaded packages, without the files that match one of tar's patterns in
+    /// `excluded`.
     pub fn unpack(self, into: &Path, excluded: &[&str]) -> Result<()> {
         // Debian has merged these directories into /usr, and packages use both names.
         for name in ["bin", "sbin", "lib"] {
@@ -150,13 +153,14 @@ impl Archive {
     }
 }
 
-impl Drop for Archive {
+impl Drop for DebianArchive {
     fn drop(&mut self) {
         let _only_disk_space = fs::remove_dir_all(&self.directory);
     }
 }
 
-/// Returns the code name of this host's release, such as `bookworm`; `None` if it does not run Debian.
+/// Returns the code name of this host's release, such as `bookworm`; `None` if it does not run
+/// Debian.
 pub fn host_release() -> Option<String> {
     let text = fs::read_to_string("/etc/os-release").ok()?;
     let name = text
@@ -203,8 +207,8 @@ pub fn mirror(suite: &str) -> Result<String> {
     })
 }
 
-/// Returns the mirror from which apt gets the suite of this host's release with this suffix. `sources` is the output of
-/// `apt-get indextargets`.
+/// Returns the mirror from which apt gets the suite of this host's release with this suffix.
+/// `sources` is the output of `apt-get indextargets`.
 fn configured_mirror(sources: Option<&str>, suffix: &str) -> Option<String> {
     let start = format!("{}{suffix} main ", host_release()?);
     sources?

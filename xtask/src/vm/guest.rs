@@ -1,7 +1,8 @@
-//! Files from which a virtual machine boots: kernel, modules, initial RAM disk, root file system, and qemu itself.
+//! Files from which a virtual machine boots: kernel, modules, initial RAM disk, root file system,
+//! and qemu itself.
 //!
-//! A `Guest` holds the paths of these files for one `Kernel` and architecture. They come from Debian's packages, which are
-//! unpacked below `target/kernels` on first use.
+//! A `Guest` holds the paths of these files for one `Kernel` and architecture. They come from
+//! Debian's packages, which are unpacked below `target/kernels` on first use.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -13,7 +14,7 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 
 use super::arch::{Arch, write_name};
-use super::debian::{Archive, KEYRING, host_release};
+use super::debian::{DebianArchive, KEYRING, host_release};
 use crate::packages::{self, Program};
 use crate::setup;
 use crate::shell::{find, output_of, run, target};
@@ -130,8 +131,8 @@ impl Guest {
         }
     }
 
-    /// Writes the initial RAM disk into an empty directory, and returns its path. `variables` are shell assignments for
-    /// `init.sh`.
+    /// Writes the initial RAM disk into an empty directory, and returns its path. `variables` are
+    /// shell assignments for `init.sh`.
     pub(super) fn ram_disk(&self, directory: &Path, variables: &str) -> Result<PathBuf> {
         let files = directory.join("files");
         fs::create_dir_all(&files)?;
@@ -166,8 +167,8 @@ impl Guest {
     }
 }
 
-/// Returns a command for qemu. A missing qemu is unpacked instead of installed, because Debian's package conflicts
-/// with other versions of `qemu-utils`.
+/// Returns a command for qemu. A missing qemu is unpacked instead of installed, because Debian's
+/// package conflicts with other versions of `qemu-utils`.
 pub(super) fn qemu(arch: Arch) -> Result<Command> {
     let program = format!("qemu-system-{}", arch.processor());
     if let Some(installed) = find(&program) {
@@ -180,7 +181,8 @@ pub(super) fn qemu(arch: Arch) -> Result<Command> {
     };
     let directory = cached(package, |to| {
         let release = host_release().with_context(|| format!("install {program}"))?;
-        let archive = Archive::open(to, Arch::HOST, &[&release, &format!("{release}-security")])?;
+        let archive =
+            DebianArchive::open(to, Arch::HOST, &[&release, &format!("{release}-security")])?;
         archive.download_with_dependencies(&[package], true)?;
         archive.unpack(to, &[])
     })?;
@@ -200,22 +202,24 @@ pub(super) fn qemu(arch: Arch) -> Result<Command> {
     Ok(command)
 }
 
-/// Unpacks `ovs-dpctl` below `target/kernels`, where the tests look for it. The package is not installed, because that
-/// would start `ovs-vswitchd`.
+/// Unpacks `ovs-dpctl` below `target/kernels`, where the tests look for it. The package is not
+/// installed, because that would start `ovs-vswitchd`.
 ///
 /// # Errors
 /// If no mirror has the packages.
 pub fn unpack_open_vswitch() -> Result<()> {
     let unpacked = cached("openvswitch", |to| {
         let release = host_release().context("install ovs-dpctl")?;
-        let archive = Archive::open(to, Arch::HOST, &[&release, &format!("{release}-security")])?;
+        let archive =
+            DebianArchive::open(to, Arch::HOST, &[&release, &format!("{release}-security")])?;
         archive.download_with_dependencies(&["openvswitch-switch"], true)?;
         archive.unpack(to, &["usr/share"])
     });
     unpacked.map(drop)
 }
 
-/// Returns a directory below `target/kernels`, which `fill` fills unless an earlier call has succeeded.
+/// Returns a directory below `target/kernels`, which `fill` fills unless an earlier call has
+/// succeeded.
 pub(super) fn cached(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let parent = target().join("kernels");
     fs::create_dir_all(&parent)?;
@@ -245,7 +249,7 @@ fn release(kernel: &Path) -> Result<String> {
 }
 
 fn unpack_kernel(to: &Path, kernel: Kernel, arch: Arch) -> Result<()> {
-    let archive = Archive::open(to, arch, kernel.suites())?;
+    let archive = DebianArchive::open(to, arch, kernel.suites())?;
     let backports = kernel
         .suites()
         .iter()
@@ -273,7 +277,7 @@ fn unpack_kernel(to: &Path, kernel: Kernel, arch: Arch) -> Result<()> {
 fn unpack_root(to: &Path, arch: Arch) -> Result<()> {
     // The C library must be at least as new as that of the cross compiler.
     let release = host_release().unwrap_or_else(|| "stable".to_owned());
-    let archive = Archive::open(to, arch, &[&release])?;
+    let archive = DebianArchive::open(to, arch, &[&release])?;
     let lab = setup::PROGRAMS.map(|program| program.package);
     archive.download_with_dependencies(&[&BASE_SYSTEM[..], &lab].concat(), false)?;
     archive.unpack(to, &["usr/share/doc", "usr/share/locale"])?;

@@ -1,5 +1,5 @@
-//! Running virtual machine: qemu, and a root shell in the machine that is connected to qemu's standard input and
-//! output.
+//! Running virtual machine: qemu, and a root shell in the machine that is connected to qemu's
+//! standard input and output.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -24,8 +24,8 @@ const END: &str = "--- end of command, status ";
 const LIMIT: Duration = Duration::from_secs(15 * 60);
 /// Time limit for booting with KVM, which some hosts offer although it does not work.
 const KVM_LIMIT: Duration = Duration::from_secs(30);
-/// Options of the kernel. Address randomisation is off, so that qemu translates a program once instead of at each
-/// start.
+/// Options of the kernel. Address randomisation is off, so that qemu translates a program once
+/// instead of at each start.
 const KERNEL_OPTIONS: &str = "quiet panic=-1 oops=panic mitigations=off norandmaps nokaslr cryptomgr.notests \
                               no_timer_check nowatchdog init_on_alloc=0 audit=0";
 
@@ -49,7 +49,8 @@ impl Machine {
         Self::boot_with(guest, None)
     }
 
-    /// Boots two machines whose `eth0` are connected. Machine N is `vmN`, 172.30.0.N and 2001:db8::N.
+    /// Boots two machines whose `eth0` are connected. Machine N is `vmN`, 172.30.0.N and
+    /// 2001:db8::N.
     ///
     /// # Errors
     /// As [`Machine::boot`].
@@ -85,15 +86,16 @@ impl Machine {
         Self::emulate(guest, cable, false)
     }
 
-    /// Boots a machine with one emulated processor, even if the host has KVM. With `has_aes`, the processor has nearly all
-    /// instructions that can be emulated, which is slower.
+    /// Boots a machine with one emulated processor, even if the host has KVM. With `has_aes`, the
+    /// processor has nearly all instructions that can be emulated, which is slower.
     ///
     /// # Errors
     /// As [`Machine::boot`].
     pub fn emulate(guest: &Guest, cable: Option<&UnixStream>, has_aes: bool) -> Result<Self> {
         println!("  booting Linux {} in emulation", guest.release);
         let model = match guest.arch {
-            // With these two features the kernel copies by `rep movsb`, of which qemu counts each byte.
+            // With these two features the kernel copies by `rep movsb`, of which qemu counts each
+            // byte.
             Arch::Amd64 if has_aes => "max,-erms,-fsrm",
             Arch::Arm64 if has_aes => "max",
             Arch::Amd64 => "qemu64,+rdrand",
@@ -101,8 +103,9 @@ impl Machine {
         };
 
         let mut processor = vec!["-accel", "tcg", "-cpu", model];
-        // The machine's clock advances by 2 ns with each instruction, so that no timeout inside it depends on the speed
-        // or load of the host. Two connected machines need the same clock, and so keep that of the host.
+        // The machine's clock advances by 2 ns with each instruction, so that no timeout inside it
+        // depends on the speed or load of the host. Two connected machines need the same clock, and
+        // so keep that of the host.
         if cable.is_none() {
             processor.extend(["-icount", "shift=1"]);
         }
@@ -183,8 +186,8 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Runs a shell script as root in the repository, passes each line that it prints to `print`, and returns its exit
-    /// status.
+    /// Runs a shell script as root in the repository, passes each line that it prints to `print`,
+    /// and returns its exit status.
     ///
     /// # Errors
     /// If the machine crashes, or the script runs longer than `limit`. The machine is then useless.
@@ -268,7 +271,8 @@ fn connect(qemu: &mut Command, cable: Option<&UnixStream>) {
     }
 }
 
-/// Returns whether guests can use KVM. On some virtual hosts `/dev/kvm` opens without support by the processor, and guests then hang.
+/// Returns whether guests can use KVM. On some virtual hosts `/dev/kvm` opens without support by
+/// the processor, and guests then hang.
 pub(super) fn has_kvm() -> bool {
     let processor = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let supported =

@@ -1,5 +1,6 @@
-//! Virtual machines with Debian's kernels (docs/development.md). A machine sees the files of this host, and keeps its own
-//! changes in memory. Downloads are unpacked below `target/kernels`; no kernel is installed.
+//! Virtual machines with Debian's kernels (docs/development.md). A machine sees the files of this
+//! host, and keeps its own changes in memory. Downloads are unpacked below `target/kernels`; no
+//! kernel is installed.
 
 mod arch;
 mod debian;
@@ -12,14 +13,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 
 pub use arch::Arch;
-pub use debian::{Archive, host_release, mirror};
+pub use debian::{DebianArchive, host_release, mirror};
 pub use guest::{Guest, Kernel, unpack_open_vswitch};
 pub use machine::{Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 
 /// Time limit of the commands of `cargo xtask vm`.
 const LIMIT: Duration = Duration::from_secs(60 * 60);
 
-/// `cargo xtask vm`: runs one shell command in a machine, or two commands in two connected machines at the same time.
+/// `cargo xtask vm`: runs one shell command in a machine, or two commands in two connected machines
+/// at the same time.
 ///
 /// # Errors
 /// If a machine does not boot, or a command fails.

@@ -1,4 +1,5 @@
-//! Prepares `target/servers` for the tests on whole machines (`tests/tests/servers.rs`), which boot Debian from a disk.
+//! Prepares `target/servers` for the tests on whole machines (`tests/tests/servers.rs`), which boot
+//! Debian from a disk.
 //!
 //! | file | content |
 //! |---|---|

@@ -1,17 +1,19 @@
-//! Model of the steps that only a start on a named network has. There Docker makes the veth, and weave adopts it.
+//! Model of the steps that only a start on a named network has. There Docker makes the veth, and
+//! weave adopts it.
 
 use weave_containers::{
-    AddressRequest, CallId, EndpointId, Event, JoiningContainer, Refusal, StartOutcome, StartStep,
-    StartingContainer,
+    AddressRequest, CallId, EndpointId, JoiningContainer, StartOutcome, StartRefusal, StartStep,
+    StartingContainer, TrackerEvent,
 };
 use weave_types::address::Cidr;
 
 use super::Host;
 use super::daemon::directory_of;
-use super::engine::{Attachment, Container, Generation, Port, PortPlace};
+use super::engine::{Attachment, Container, EngineGeneration, Port, PortPlace};
 
 impl Host {
-    /// Returns whether a container has to wait for another one, because Docker makes one endpoint of a network at a time.
+    /// Returns whether a container has to wait for another one, because Docker makes one endpoint
+    /// of a network at a time.
     pub(super) fn is_network_busy(&self) -> bool {
         let mut ports = self.containers.iter().filter_map(Container::port);
 
@@ -42,10 +44,11 @@ impl Host {
             mac: [2; 6],
             host_has_rules,
         };
-        self.call(call, Event::RequestAddress { call, request });
+        self.call(call, TrackerEvent::RequestAddress { call, request });
     }
 
-    /// Returns the indices of the containers that Docker is starting on the named network, with or without a namespace.
+    /// Returns the indices of the containers that Docker is starting on the named network, with or
+    /// without a namespace.
     fn starting_on_bridge(&self, has_namespace: bool) -> Vec<usize> {
         let is_starting = |container: &Container| {
             container.is_locked()
@@ -68,11 +71,11 @@ impl Host {
         StartingContainer {
             id: container.id.clone(),
             name: container.id.to_string(),
-            gets_namespace_first: self.generation == Generation::Docker28,
+            gets_namespace_first: self.generation == EngineGeneration::Docker28,
             limits_lookups: container.is_sandbox,
             is_restricted: container.is_sandbox || (container.is_selected && self.has_policy),
             has_other_networks: container.has_other_network,
-            objection: container.obstacle().map(Refusal::Obstacle),
+            objection: container.obstacle().map(StartRefusal::Obstacle),
         }
     }
 
@@ -82,7 +85,8 @@ impl Host {
         starting.map(|index| self.facts_about(index)).collect()
     }
 
-    /// Returns the result of a step for the container with this index; `None` if the step has to wait.
+    /// Returns the result of a step for the container with this index; `None` if the step has to
+    /// wait.
     pub(super) fn bridge_step(&mut self, index: usize, step: &StartStep) -> Option<StartOutcome> {
         match step {
             StartStep::FindStarting { .. } => {
@@ -122,7 +126,7 @@ impl Host {
         let run = container.run.as_ref()?;
 
         // Docker 28 shows the owner only by moving the veth.
-        if self.generation == Generation::Docker28 && !container.port()?.has_arrived {
+        if self.generation == EngineGeneration::Docker28 && !container.port()?.has_arrived {
             return None;
         }
 

@@ -1,15 +1,15 @@
 //! What must hold in a simulation of containers.
 
 use anyhow::{Context as _, Result, ensure};
-use weave_names::containers::Asker;
+use weave_names::containers::DnsClient;
 use weave_names::entry::NameScope;
-use weave_names::resolve::{Outcome, OutsideRival, Wanted};
+use weave_names::resolve::{LookupOutcome, OutsideRival, WantedName};
 
 use super::Host;
-use super::engine::{Attachment, Container, Generation, Port, Run};
+use super::engine::{Attachment, Container, ContainerRun, EngineGeneration, Port};
 
 /// The query that each container sends all the time.
-const QUERY: Wanted<'static> = Wanted {
+const QUERY: WantedName<'static> = WantedName {
     head: b"\x02db",
     domain: b"\x05weave\x05local\0",
     is_inside: false,
@@ -33,7 +33,12 @@ impl Host {
         Ok(())
     }
 
-    fn check_interfaces(&self, container: &Container, run: &Run, port: &Port) -> Result<()> {
+    fn check_interfaces(
+        &self,
+        container: &Container,
+        run: &ContainerRun,
+        port: &Port,
+    ) -> Result<()> {
         ensure!(
             port.is_labelled || !port.is_on_weave() || !container.is_sandbox,
             "a sandbox runs without its rules"
@@ -66,12 +71,13 @@ impl Host {
     }
 
     /// Checks that the name `db` never leads to another project.
-    fn check_names(&self, container: &Container, run: &Run) -> Result<()> {
-        // On a named network, Docker's server knows only containers that the client may reach by name.
+    fn check_names(&self, container: &Container, run: &ContainerRun) -> Result<()> {
+        // On a named network, Docker's server knows only containers that the client may reach by
+        // name.
         let is_named = run.attachment == Attachment::Bridge;
 
         if !run.has_dns_redirect {
-            let may_be_late = is_named && self.generation == Generation::Docker20;
+            let may_be_late = is_named && self.generation == EngineGeneration::Docker20;
             ensure!(
                 run.is_disturbed || may_be_late,
                 "Docker's DNS server, which knows no projects, gets its queries"
@@ -80,7 +86,7 @@ impl Host {
         }
 
         match self.resolve(container, run) {
-            Some((Outcome::Missing, _)) => {
+            Some((LookupOutcome::Missing, _)) => {
                 let is_foreign = |other: &Container| {
                     other.project != container.project
                         && other
@@ -107,20 +113,25 @@ impl Host {
         Ok(())
     }
 
-    /// Returns the outcome of a container's query, with the projects of the answers; `None` while the query waits.
-    fn resolve(&self, container: &Container, run: &Run) -> Option<(Outcome, Vec<NameScope>)> {
+    /// Returns the outcome of a container's query, with the projects of the answers; `None` while
+    /// the query waits.
+    fn resolve(
+        &self,
+        container: &Container,
+        run: &ContainerRun,
+    ) -> Option<(LookupOutcome, Vec<NameScope>)> {
         let daemon = self.daemon.as_ref()?;
         let client = if daemon.identified_servers.contains(&run.pid) {
-            Asker::container(container.id.as_str())
+            DnsClient::container(container.id.as_str())
         } else {
-            Asker::Unknown
+            DnsClient::Unknown
         };
 
         let mut answers = Vec::new();
         let outcome = daemon.zone.resolve(QUERY, client, &mut answers);
         let scopes = answers.into_iter().map(|answer| answer.scope).collect();
 
-        (outcome != Outcome::Undecided).then_some((outcome, scopes))
+        (outcome != LookupOutcome::Undecided).then_some((outcome, scopes))
     }
 
     /// Checks that each container works, and that nobody waits any more.
@@ -159,7 +170,7 @@ impl Host {
                         "{id} has no name"
                     );
                     ensure!(
-                        outcome == Some(Outcome::Found),
+                        outcome == Some(LookupOutcome::Found),
                         "{id} cannot resolve its own name"
                     );
                 }

@@ -1,4 +1,5 @@
-//! Model of the daemon around the tracker: executes its actions against the simulated kernel and engine.
+//! Model of the daemon around the tracker: executes its actions against the simulated kernel and
+//! engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -6,17 +7,18 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use weave_containers::{
-    Action, Answer, CallId, ContainerChange, ContainerId, ContainerNetwork, ContainerStatus,
-    ContainerTracker, EndpointId, Event, Failure, FailureKind, JoiningContainer, Restriction,
-    RunningContainer, StartOutcome, StartStep, TrackerConfig, UpdateOutcome, UpdateStep,
+    CallAnswer, CallId, ContainerChange, ContainerId, ContainerNetwork, ContainerStatus,
+    ContainerTracker, EndpointId, FailureKind, JoiningContainer, Restriction, RunningContainer,
+    StartOutcome, StartStep, TrackerAction, TrackerConfig, TrackerEvent, UpdateFailure,
+    UpdateOutcome, UpdateStep,
 };
 use weave_names::containers;
-use weave_names::entry::{NameScope, Tags};
+use weave_names::entry::{EntryTags, NameScope};
 use weave_names::zone::{self, Zone};
 use weave_types::Now;
 
-use super::engine::{Attachment, Generation, POLL, Phase, Port};
-use super::{Happening, Host};
+use super::engine::{Attachment, EngineGeneration, POLL, Port, RunPhase};
+use super::{Host, ScheduledEvent};
 
 /// Time limit of a request to the engine's API.
 const API_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,13 +47,13 @@ pub(super) struct Daemon {
 }
 
 /// Step in progress.
-pub(super) struct Step {
-    work: Work,
+pub(super) struct PendingStep {
+    work: StepWork,
     began: Now,
 }
 
 #[derive(Clone)]
-enum Work {
+enum StepWork {
     Start(EndpointId, StartStep),
     Update(ContainerId, UpdateStep),
     List,
@@ -61,7 +63,7 @@ enum Work {
 fn failed_update(kind: FailureKind) -> UpdateOutcome {
     let reason = "injected".to_owned();
 
-    UpdateOutcome::Failed(Failure { kind, reason })
+    UpdateOutcome::Failed(UpdateFailure { kind, reason })
 }
 
 pub(super) fn directory_of(id: &ContainerId) -> Option<PathBuf> {
@@ -104,7 +106,8 @@ impl Host {
         self.connect();
     }
 
-    /// Ends the daemon. The kernel keeps its filters, the disk its records, and the standby process its DNS sockets.
+    /// Ends the daemon. The kernel keeps its filters, the disk its records, and the standby process
+    /// its DNS sockets.
     fn crash(&mut self) {
         self.log(format_args!("the daemon crashes"));
         self.daemon = None;
@@ -117,9 +120,9 @@ impl Host {
                 continue;
             };
 
-            run.is_disturbed |= run.phase != Phase::Running;
+            run.is_disturbed |= run.phase != RunPhase::Running;
             match (run.call, run.phase) {
-                (Some(_), Phase::Join | Phase::RequestAddress) => self.end_run(index),
+                (Some(_), RunPhase::Join | RunPhase::RequestAddress) => self.end_run(index),
                 // Docker ignores the failure of any other call.
                 (Some(_), _) => self.next_phase(index),
                 (None, _) => {}
@@ -127,21 +130,21 @@ impl Host {
         }
 
         let pause = Duration::from_millis(self.rng.random_range(1..4000));
-        self.schedule(pause, Happening::StartDaemon);
+        self.schedule(pause, ScheduledEvent::StartDaemon);
     }
 
     pub(super) fn connect(&mut self) {
         if self.is_api_silent() {
             self.schedule(
                 Duration::from_secs(1),
-                Happening::Connect(self.daemon_number),
+                ScheduledEvent::Connect(self.daemon_number),
             );
             return;
         }
 
         self.daemon().is_connected = true;
         let running = self.running_ids();
-        self.deliver(Event::EngineConnected { running });
+        self.deliver(TrackerEvent::EngineConnected { running });
     }
 
     pub(super) fn disconnect(&mut self) {
@@ -150,11 +153,11 @@ impl Host {
             .as_ref()
             .is_some_and(|daemon| daemon.is_connected)
         {
-            self.deliver(Event::EngineDisconnected);
+            self.deliver(TrackerEvent::EngineDisconnected);
             self.daemon().is_connected = false;
             self.schedule(
                 Duration::from_secs(1),
-                Happening::Connect(self.daemon_number),
+                ScheduledEvent::Connect(self.daemon_number),
             );
         }
     }
@@ -168,20 +171,20 @@ impl Host {
 
         if is_connected && !self.rng.random_bool(self.faults.lost_event) {
             let id = self.containers[index].id.clone();
-            self.deliver(Event::Container { id, change });
+            self.deliver(TrackerEvent::Container { id, change });
         }
     }
 
-    fn deliver(&mut self, event: Event) {
+    fn deliver(&mut self, event: TrackerEvent) {
         let arrival = self.now + self.delay();
         let daemon = self.daemon();
         daemon.last_delivery = daemon.last_delivery.max(arrival);
 
         let delay = daemon.last_delivery - self.now;
-        self.schedule(delay, Happening::Deliver(self.daemon_number, event));
+        self.schedule(delay, ScheduledEvent::Deliver(self.daemon_number, event));
     }
 
-    pub(super) fn call(&mut self, call: CallId, event: Event) {
+    pub(super) fn call(&mut self, call: CallId, event: TrackerEvent) {
         self.daemon().calls.insert(call);
         self.tell(event);
     }
@@ -195,7 +198,7 @@ impl Host {
         let container = self.containers[index].id.clone();
         self.containers[index].proxy_call = Some(call);
 
-        self.call(call, Event::ProxyStart { call, container });
+        self.call(call, TrackerEvent::ProxyStart { call, container });
     }
 
     pub(super) fn is_engine_delayed(&self, index: usize) -> bool {
@@ -222,7 +225,7 @@ impl Host {
         if let Some(daemon) = &mut self.daemon {
             daemon.zone.containers.set(endpoint.as_str(), None);
             self.publish_names();
-            self.tell(Event::EndpointLeft(endpoint));
+            self.tell(TrackerEvent::EndpointLeft(endpoint));
         }
     }
 
@@ -232,14 +235,14 @@ impl Host {
             .iter()
             .filter(|container| container.port().is_some_and(|port| port.has_name));
         let answers = named
-            .map(|container| zone::Answer {
+            .map(|container| zone::ZoneAnswer {
                 addr: Some(container.address),
                 ipv6: None,
                 origin: crate::name(0),
                 local: true,
                 reachable: true,
                 scope: NameScope::of(container.project),
-                tags: Tags::default(),
+                tags: EntryTags::default(),
             })
             .collect();
 
@@ -247,18 +250,18 @@ impl Host {
     }
 
     /// Passes an event to the tracker, if the daemon runs, and performs the actions.
-    pub(super) fn tell(&mut self, event: Event) {
+    pub(super) fn tell(&mut self, event: TrackerEvent) {
         self.log(format_args!("  <- {event:?}"));
         let Some(daemon) = &mut self.daemon else {
             return;
         };
 
         daemon.tracker.handle(self.now, event);
-        let (answers, others): (Vec<Action>, Vec<Action>) = daemon
+        let (answers, others): (Vec<TrackerAction>, Vec<TrackerAction>) = daemon
             .tracker
             .take_actions()
             .into_iter()
-            .partition(|action| matches!(action, Action::Answer { .. }));
+            .partition(|action| matches!(action, TrackerAction::Answer { .. }));
 
         // An answer makes the engine go on, which leads to further events.
         for action in others.into_iter().chain(answers) {
@@ -267,57 +270,60 @@ impl Host {
         }
     }
 
-    fn perform(&mut self, action: Action) {
+    fn perform(&mut self, action: TrackerAction) {
         match action {
-            Action::Start { endpoint, step } => self.begin(Work::Start(endpoint, step)),
-            Action::Update { container, step } => self.begin(Work::Update(container, step)),
-            Action::ListContainers => self.begin(Work::List),
-            Action::ScanFiles(directories) => {
-                self.begin(Work::Scan(directories.into_keys().collect()))
+            TrackerAction::Start { endpoint, step } => self.begin(StepWork::Start(endpoint, step)),
+            TrackerAction::Update { container, step } => {
+                self.begin(StepWork::Update(container, step))
             }
-            Action::EndStart(ended) => {
+            TrackerAction::ListContainers => self.begin(StepWork::List),
+            TrackerAction::ScanFiles(directories) => {
+                self.begin(StepWork::Scan(directories.into_keys().collect()))
+            }
+            TrackerAction::EndStart(ended) => {
                 self.daemon().leases.remove(&ended);
                 self.steps.retain(
-                    |_, step| !matches!(&step.work, Work::Start(endpoint, _) if *endpoint == ended),
+                    |_, step| !matches!(&step.work, StepWork::Start(endpoint, _) if *endpoint == ended),
                 );
             }
-            Action::EndUpdate(ended) => {
+            TrackerAction::EndUpdate(ended) => {
                 self.daemon().inspected.remove(&ended);
-                self.steps
-                    .retain(|_, step| !matches!(&step.work, Work::Update(id, _) if *id == ended));
+                self.steps.retain(
+                    |_, step| !matches!(&step.work, StepWork::Update(id, _) if *id == ended),
+                );
             }
-            Action::Save {
+            TrackerAction::Save {
                 container,
                 saved: Some(saved),
             } => drop(self.disk.insert(container, saved)),
-            Action::Save {
+            TrackerAction::Save {
                 container,
                 saved: None,
             } => drop(self.disk.remove(&container)),
-            Action::ReleaseQueries => self.daemon().zone.awaits_docker = false,
-            Action::ShowRuleProblem { container, problem } => {
+            TrackerAction::ReleaseQueries => self.daemon().zone.awaits_docker = false,
+            TrackerAction::ShowRuleProblem { container, problem } => {
                 include(
                     &mut self.daemon().shown_problems,
                     container,
                     problem.is_some(),
                 );
             }
-            Action::ShowFailure { container, failure } => {
+            TrackerAction::ShowFailure { container, failure } => {
                 include(
                     &mut self.daemon().shown_failures,
                     container,
                     failure.is_some(),
                 );
             }
-            Action::Answer { call, answer } => self.on_answer(call, &answer),
-            Action::BeginStart(_)
-            | Action::BeginAdoption(_)
-            | Action::ConnectNow
-            | Action::SetReady { .. } => {}
+            TrackerAction::Answer { call, answer } => self.on_answer(call, &answer),
+            TrackerAction::BeginStart(_)
+            | TrackerAction::BeginAdoption(_)
+            | TrackerAction::ConnectNow
+            | TrackerAction::SetReady { .. } => {}
         }
     }
 
-    fn on_answer(&mut self, call: CallId, answer: &Answer) {
+    fn on_answer(&mut self, call: CallId, answer: &CallAnswer) {
         assert!(
             self.daemon().calls.remove(&call),
             "{call:?} was answered twice"
@@ -333,28 +339,29 @@ impl Host {
                 .is_some_and(|run| run.call == Some(call))
             {
                 match answer {
-                    Answer::Join(Err(_)) => self.end_run(index),
+                    CallAnswer::Join(Err(_)) => self.end_run(index),
                     _ => self.next_phase(index),
                 }
             }
         }
     }
 
-    fn begin(&mut self, work: Work) {
+    fn begin(&mut self, work: StepWork) {
         let number = self.number();
         self.steps.insert(
             number,
-            Step {
+            PendingStep {
                 work,
                 began: self.now,
             },
         );
 
         let delay = self.delay();
-        self.schedule(delay, Happening::Execute(number));
+        self.schedule(delay, ScheduledEvent::Execute(number));
     }
 
-    /// Ends a step, unless it has been cancelled or has to wait. The daemon may crash just before or after its effect.
+    /// Ends a step, unless it has been cancelled or has to wait. The daemon may crash just before
+    /// or after its effect.
     pub(super) fn execute(&mut self, number: u64) {
         let Some(step) = self.steps.remove(&number) else {
             return;
@@ -386,26 +393,28 @@ impl Host {
                     POLL
                 };
                 self.steps.insert(number, step);
-                self.schedule(pause, Happening::Execute(number));
+                self.schedule(pause, ScheduledEvent::Execute(number));
             }
         }
     }
 
     /// Returns the result of a step; `None` if it has to wait.
-    fn attempt(&mut self, work: Work, has_timed_out: bool) -> Option<Event> {
+    fn attempt(&mut self, work: StepWork, has_timed_out: bool) -> Option<TrackerEvent> {
         match work {
-            Work::Start(endpoint, step) => {
+            StepWork::Start(endpoint, step) => {
                 let outcome = self.start_step(&endpoint, &step)?;
-                Some(Event::StartStepFinished { endpoint, outcome })
+                Some(TrackerEvent::StartStepFinished { endpoint, outcome })
             }
-            Work::Update(container, step) => {
+            StepWork::Update(container, step) => {
                 let timed_out = has_timed_out.then(|| failed_update(FailureKind::EngineSilent));
                 let outcome = self.update_step(&container, &step).or(timed_out)?;
-                Some(Event::UpdateStepFinished { container, outcome })
+                Some(TrackerEvent::UpdateStepFinished { container, outcome })
             }
-            Work::List if self.is_api_silent() => has_timed_out.then_some(Event::Listed(None)),
-            Work::List => Some(Event::Listed(Some(self.list()))),
-            Work::Scan(ids) => Some(Event::FilesScanned(self.scan(ids))),
+            StepWork::List if self.is_api_silent() => {
+                has_timed_out.then_some(TrackerEvent::Listed(None))
+            }
+            StepWork::List => Some(TrackerEvent::Listed(Some(self.list()))),
+            StepWork::Scan(ids) => Some(TrackerEvent::FilesScanned(self.scan(ids))),
         }
     }
 
@@ -426,7 +435,7 @@ impl Host {
     fn running_pid(&self, id: &ContainerId) -> Option<u32> {
         let run = self.containers[self.index_of(id)?].run.as_ref()?;
 
-        (run.phase == Phase::Running).then_some(run.pid)
+        (run.phase == RunPhase::Running).then_some(run.pid)
     }
 
     fn start_step(&mut self, endpoint: &EndpointId, step: &StartStep) -> Option<StartOutcome> {
@@ -499,7 +508,7 @@ impl Host {
             StartStep::HideInterface => port.is_hidden = true,
             StartStep::RevealInterface => port.is_hidden = false,
             StartStep::WaitForEngine
-                if run.phase != Phase::OpenNamespaceFile && !port.has_arrived =>
+                if run.phase != RunPhase::OpenNamespaceFile && !port.has_arrived =>
             {
                 return None;
             }
@@ -518,13 +527,13 @@ impl Host {
         let run = self.containers[index].run.as_mut().unwrap();
         run.is_disturbed = true;
 
-        // A container without labels may be one that a policy selects. An older engine hides the namespace of a container
-        // that it doesn't name, which `weave doctor` reports.
+        // A container without labels may be one that a policy selects. An older engine hides the
+        // namespace of a container that it doesn't name, which `weave doctor` reports.
         match step {
             StartStep::Label { .. } => run.needs_protection = run.joined_with_rules,
             StartStep::Identify { .. } => {
                 run.needs_protection =
-                    run.joined_with_rules && self.generation == Generation::Docker28;
+                    run.joined_with_rules && self.generation == EngineGeneration::Docker28;
             }
             _ => {}
         }
@@ -607,7 +616,7 @@ impl Host {
             is_sandbox: container.is_sandbox,
             obstacle: container.obstacle(),
             waits_for_weave: run.attachment == Attachment::Proxy,
-            network: (run.phase == Phase::Running).then_some(network),
+            network: (run.phase == RunPhase::Running).then_some(network),
             ..RunningContainer::default()
         };
 
@@ -666,7 +675,8 @@ impl Host {
         match step {
             UpdateStep::CloseInterfaces => run.has_guard = true,
             UpdateStep::Attach => run.is_attached = true,
-            // An endpoint has no record until it is adopted, and these steps do nothing without one.
+            // An endpoint has no record until it is adopted, and these steps do nothing without
+            // one.
             UpdateStep::ServeDns(_) | UpdateStep::DescribeEndpoint(_) if !is_on_weave => {}
             UpdateStep::ServeDns(_) => {
                 run.has_dns_redirect = true;

@@ -1,7 +1,8 @@
 //! Model of Docker: its containers, their start sequences, and the commands of its users.
 //!
-//! Each run of a `Container` goes through a sequence of phases that depends on the engine's generation and on how the
-//! container is attached. The engine calls the daemon in some of these phases, and waits for its answer.
+//! Each run of a `Container` goes through a sequence of phases that depends on the engine's
+//! generation and on how the container is attached. The engine calls the daemon in some of these
+//! phases, and waits for its answer.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -10,18 +11,18 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use weave_containers::{
-    CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event, JoinRequest,
-    SandboxObstacle,
+    CallId, ContainerChange, ContainerId, ContainerList, EndpointId, JoinRequest, SandboxObstacle,
+    TrackerEvent,
 };
 
-use super::{Happening, Host};
+use super::{Host, ScheduledEvent};
 
 /// Interval at which something that has to wait is looked at again.
 pub(super) const POLL: Duration = Duration::from_millis(50);
 
 /// Generation of the engine, which decides the order of a start.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Generation {
+pub(super) enum EngineGeneration {
     /// Creates the interfaces first, and makes no call after the namespace exists.
     Docker20,
     Docker28,
@@ -40,7 +41,7 @@ pub(super) enum Attachment {
 
 /// Next thing that the engine does in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum RunPhase {
     CreateNamespace,
     CreateEndpoint,
     Join,
@@ -59,9 +60,9 @@ pub(super) enum Phase {
     CleanUp,
 }
 
-impl Generation {
-    fn sequence(self, attachment: Attachment) -> &'static [Phase] {
-        use Phase::*;
+impl EngineGeneration {
+    fn sequence(self, attachment: Attachment) -> &'static [RunPhase] {
+        use RunPhase::*;
 
         match (self, attachment) {
             (Self::Docker28, Attachment::Plugin) => &[
@@ -87,7 +88,8 @@ impl Generation {
                 ReportStart,
                 Running,
             ],
-            // Docker 28 waits for the veth's port to forward, but only briefly. So nothing may depend on that.
+            // Docker 28 waits for the veth's port to forward, but only briefly. So nothing may
+            // depend on that.
             (Self::Docker28, Attachment::Bridge) => &[
                 CreateNamespace,
                 RequestAddress,
@@ -133,7 +135,7 @@ pub(super) struct Container {
     /// Whether it is on one of Docker's own networks too, while it is on a named network.
     pub(super) has_other_network: bool,
     pub(super) attachment: Attachment,
-    pub(super) run: Option<Run>,
+    pub(super) run: Option<ContainerRun>,
     has_raw_sockets: bool,
     /// Whether it is removed as soon as it has stopped.
     is_doomed: bool,
@@ -142,16 +144,17 @@ pub(super) struct Container {
 }
 
 /// One run of a container, with what the kernel has for it.
-pub(super) struct Run {
+pub(super) struct ContainerRun {
     pub(super) pid: u32,
     pub(super) attachment: Attachment,
-    pub(super) phase: Phase,
+    pub(super) phase: RunPhase,
     /// Plugin call for which the engine waits.
     pub(super) call: Option<CallId>,
     pub(super) port: Option<Port>,
     pub(super) has_namespace: bool,
     pub(super) has_guard: bool,
-    /// Whether the interface that Docker itself has made exists, and whether it has weave's filters.
+    /// Whether the interface that Docker itself has made exists, and whether it has weave's
+    /// filters.
     pub(super) has_other_interface: bool,
     pub(super) is_other_filtered: bool,
     /// Whether queries are redirected to WeaveDNS.
@@ -245,17 +248,17 @@ impl Container {
     }
 
     /// Returns the run if its process can send packets.
-    pub(super) fn live_run(&self) -> Option<&Run> {
+    pub(super) fn live_run(&self) -> Option<&ContainerRun> {
         self.run
             .as_ref()
-            .filter(|run| matches!(run.phase, Phase::ReportStart | Phase::Running))
+            .filter(|run| matches!(run.phase, RunPhase::ReportStart | RunPhase::Running))
     }
 
     /// Returns whether the API says that it runs.
     pub(super) fn is_reported_running(&self) -> bool {
         self.run
             .as_ref()
-            .is_some_and(|run| matches!(run.phase, Phase::Running | Phase::CleanUp))
+            .is_some_and(|run| matches!(run.phase, RunPhase::Running | RunPhase::CleanUp))
     }
 
     /// Returns whether the engine is starting it, and so doesn't answer an inspection.
@@ -333,7 +336,7 @@ impl Host {
         }
 
         let attachment = container.attachment;
-        container.run = Some(Run {
+        container.run = Some(ContainerRun {
             pid,
             attachment,
             phase: self.generation.sequence(attachment)[0],
@@ -358,9 +361,9 @@ impl Host {
 
     pub(super) fn kill(&mut self, index: usize) {
         if let Some(run) = &mut self.containers[index].run
-            && run.phase == Phase::Running
+            && run.phase == RunPhase::Running
         {
-            run.phase = Phase::CleanUp;
+            run.phase = RunPhase::CleanUp;
             self.emit(index, ContainerChange::Signalled(9));
             self.schedule_progress(index);
         }
@@ -377,7 +380,8 @@ impl Host {
         self.containers[index] = Container::random(index, &mut self.rng);
     }
 
-    /// Stops the engine with its containers. The next engine starts them again before its API answers.
+    /// Stops the engine with its containers. The next engine starts them again before its API
+    /// answers.
     fn restart_engine(&mut self) {
         self.log(format_args!("the engine restarts"));
         self.disconnect();
@@ -387,10 +391,11 @@ impl Host {
             container
                 .run
                 .as_ref()
-                .is_some_and(|run| run.phase != Phase::Running)
+                .is_some_and(|run| run.phase != RunPhase::Running)
         }) {
-            // The engine waits for the starts and ends in progress, and this run does without the restart.
-            self.schedule(POLL, Happening::EngineReady);
+            // The engine waits for the starts and ends in progress, and this run does without the
+            // restart.
+            self.schedule(POLL, ScheduledEvent::EngineReady);
             return;
         }
 
@@ -401,12 +406,12 @@ impl Host {
             }
         }
 
-        self.schedule(Duration::from_secs(2), Happening::EngineReady);
+        self.schedule(Duration::from_secs(2), ScheduledEvent::EngineReady);
     }
 
     pub(super) fn finish_engine_start(&mut self) {
         if self.containers.iter().any(Container::is_locked) {
-            self.schedule(POLL, Happening::EngineReady);
+            self.schedule(POLL, ScheduledEvent::EngineReady);
         } else {
             self.is_engine_ready = true;
         }
@@ -414,7 +419,7 @@ impl Host {
 
     fn schedule_progress(&mut self, index: usize) {
         let delay = self.delay();
-        self.schedule(delay, Happening::Progress(index));
+        self.schedule(delay, ScheduledEvent::Progress(index));
     }
 
     /// Takes the next step of a container.
@@ -433,30 +438,32 @@ impl Host {
         };
 
         match phase {
-            Phase::CreateNamespace => run.has_namespace = true,
-            Phase::CreateEndpoint | Phase::Join | Phase::RequestAddress if !is_daemon_up => {
+            RunPhase::CreateNamespace => run.has_namespace = true,
+            RunPhase::CreateEndpoint | RunPhase::Join | RunPhase::RequestAddress
+                if !is_daemon_up =>
+            {
                 return self.end_run(index);
             }
-            Phase::RequestAddress if is_network_busy => {
-                return self.schedule(POLL, Happening::Progress(index));
+            RunPhase::RequestAddress if is_network_busy => {
+                return self.schedule(POLL, ScheduledEvent::Progress(index));
             }
-            Phase::RequestAddress => return self.call_request_address(index),
-            Phase::CreateVeth => run.port.as_mut().unwrap().place = PortPlace::DockerBridge,
-            Phase::CreateEndpoint => self.create_endpoint(index),
-            Phase::Join => return self.call_join(index),
-            Phase::CreateOtherInterface => run.has_other_interface = true,
-            Phase::AskForInfo if is_daemon_up => return self.call_info(index),
-            Phase::OpenNamespaceFile if is_delayed => {
-                return self.schedule(POLL, Happening::Progress(index));
+            RunPhase::RequestAddress => return self.call_request_address(index),
+            RunPhase::CreateVeth => run.port.as_mut().unwrap().place = PortPlace::DockerBridge,
+            RunPhase::CreateEndpoint => self.create_endpoint(index),
+            RunPhase::Join => return self.call_join(index),
+            RunPhase::CreateOtherInterface => run.has_other_interface = true,
+            RunPhase::AskForInfo if is_daemon_up => return self.call_info(index),
+            RunPhase::OpenNamespaceFile if is_delayed => {
+                return self.schedule(POLL, ScheduledEvent::Progress(index));
             }
-            Phase::MoveInterfaces => match &mut run.port {
+            RunPhase::MoveInterfaces => match &mut run.port {
                 Some(port) if !port.is_hidden => port.has_arrived = true,
                 _ => return self.end_run(index),
             },
-            Phase::AskForInfo | Phase::OpenNamespaceFile | Phase::StartProcess => {}
-            Phase::ReportStart => return self.report_start(index),
-            Phase::Running => return,
-            Phase::CleanUp => return self.clean_up(index),
+            RunPhase::AskForInfo | RunPhase::OpenNamespaceFile | RunPhase::StartProcess => {}
+            RunPhase::ReportStart => return self.report_start(index),
+            RunPhase::Running => return,
+            RunPhase::CleanUp => return self.clean_up(index),
         }
 
         self.next_phase(index);
@@ -503,7 +510,7 @@ impl Host {
             host_has_rules,
         };
 
-        self.call(call, Event::Join { call, request });
+        self.call(call, TrackerEvent::Join { call, request });
     }
 
     fn call_info(&mut self, index: usize) {
@@ -512,16 +519,16 @@ impl Host {
         run.call = Some(call);
 
         let endpoint = run.port.as_ref().unwrap().endpoint.clone();
-        self.call(call, Event::EndpointInfo { call, endpoint });
+        self.call(call, TrackerEvent::EndpointInfo { call, endpoint });
     }
 
     fn report_start(&mut self, index: usize) {
         let container = &mut self.containers[index];
-        container.run.as_mut().unwrap().phase = Phase::Running;
+        container.run.as_mut().unwrap().phase = RunPhase::Running;
 
         if let Some(call) = container.proxy_call {
             let container = container.id.clone();
-            self.tell(Event::ProxyStartConfirmed { call, container });
+            self.tell(TrackerEvent::ProxyStartConfirmed { call, container });
         }
         self.emit(index, ContainerChange::Started);
 

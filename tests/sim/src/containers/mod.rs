@@ -1,11 +1,14 @@
-//! Simulation of one host's containers around the real [`ContainerTracker`] and the real DNS [`Zone`].
+//! Simulation of one host's containers around the real [`ContainerTracker`] and the real DNS
+//! [`Zone`].
 //!
-//! `engine` plays Docker, with the start sequence of either generation. `daemon` executes the tracker's actions against a
-//! model of the kernel, with `bridge` for named networks. `checks` has what must hold after every happening, after the faults have ended, and after the
-//! removal of all containers.
+//! `engine` plays Docker, with the start sequence of either generation. `daemon` executes the
+//! tracker's actions against a model of the kernel, with `bridge` for named networks. `checks` has
+//! what must hold after every happening, after the faults have ended, and after the removal of all
+//! containers.
 //!
-//! A run has a phase of random commands and faults: lost and late events, a silent API, failed and slow steps, restarts of
-//! the engine, the host's first policy, and a crash of the daemon at a random step.
+//! A run has a phase of random commands and faults: lost and late events, a silent API, failed and
+//! slow steps, restarts of the engine, the host's first policy, and a crash of the daemon at a
+//! random step.
 //!
 //! [`ContainerTracker`]: weave_containers::ContainerTracker
 //! [`Zone`]: weave_names::zone::Zone
@@ -21,21 +24,22 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use weave_containers::{ContainerId, Event, SavedContainer};
+use weave_containers::{ContainerId, SavedContainer, TrackerEvent};
 use weave_types::Now;
 
-use self::daemon::{Daemon, Step};
-use self::engine::{Container, Generation};
+use self::daemon::{Daemon, PendingStep};
+use self::engine::{Container, EngineGeneration};
 
 /// Duration of the phase with commands and faults.
 const STORM: Duration = Duration::from_secs(40);
-/// Time without faults after which everything must be in order. Lost events are found by a list every minute.
+/// Time without faults after which everything must be in order. Lost events are found by a list
+/// every minute.
 const CALM: Duration = Duration::from_secs(200);
 const CONTAINERS: usize = 5;
 
 /// Something that is due at a simulated time.
 #[derive(Debug)]
-enum Happening {
+enum ScheduledEvent {
     /// A user gives a random command.
     Command,
     /// The engine takes the next step in the start or the cleanup of this container.
@@ -45,7 +49,7 @@ enum Happening {
     /// The daemon with this number tries to connect to the engine.
     Connect(u32),
     /// An event reaches the daemon with this number.
-    Deliver(u32, Event),
+    Deliver(u32, TrackerEvent),
     /// The step with this number ends, unless it has to wait.
     Execute(u64),
     StartDaemon,
@@ -66,12 +70,12 @@ struct Host {
     rng: StdRng,
     now: Now,
     /// Happenings by their time and a serial number.
-    agenda: BTreeMap<(Now, u64), Happening>,
+    agenda: BTreeMap<(Now, u64), ScheduledEvent>,
     next_number: u64,
     faults: Faults,
     is_verbose: bool,
 
-    generation: Generation,
+    generation: EngineGeneration,
     containers: Vec<Container>,
     is_engine_ready: bool,
     /// Time until which the engine's API hangs.
@@ -83,11 +87,12 @@ struct Host {
     daemon_number: u32,
     /// Number of steps after which the daemon crashes.
     steps_until_crash: Option<u32>,
-    steps: BTreeMap<u64, Step>,
+    steps: BTreeMap<u64, PendingStep>,
     disk: BTreeMap<ContainerId, SavedContainer>,
 }
 
-/// Simulates one host. Runs with the same seed are identical. With `is_verbose`, each happening is printed.
+/// Simulates one host. Runs with the same seed are identical. With `is_verbose`, each happening is
+/// printed.
 ///
 /// # Errors
 /// The first violation of an invariant.
@@ -128,7 +133,8 @@ impl Host {
             next_number: 0,
             faults,
             is_verbose,
-            generation: [Generation::Docker20, Generation::Docker28][rng.random_range(0..2)],
+            generation: [EngineGeneration::Docker20, EngineGeneration::Docker28]
+                [rng.random_range(0..2)],
             containers: (0..CONTAINERS)
                 .map(|index| Container::random(index, &mut rng))
                 .collect(),
@@ -143,12 +149,12 @@ impl Host {
             rng,
         };
 
-        host.schedule(Duration::ZERO, Happening::StartDaemon);
-        host.schedule(Duration::ZERO, Happening::Command);
+        host.schedule(Duration::ZERO, ScheduledEvent::StartDaemon);
+        host.schedule(Duration::ZERO, ScheduledEvent::Command);
 
         if host.rng.random_bool(0.6) {
             let delay = host.rng.random_range(Duration::ZERO..STORM / 2);
-            host.schedule(delay, Happening::FirstPolicy);
+            host.schedule(delay, ScheduledEvent::FirstPolicy);
         }
 
         host
@@ -159,12 +165,13 @@ impl Host {
         self.next_number
     }
 
-    fn schedule(&mut self, delay: Duration, happening: Happening) {
+    fn schedule(&mut self, delay: Duration, happening: ScheduledEvent) {
         let number = self.number();
         self.agenda.insert((self.now + delay, number), happening);
     }
 
-    /// Returns the time that a piece of work takes: some milliseconds, or seconds on an overloaded host.
+    /// Returns the time that a piece of work takes: some milliseconds, or seconds on an overloaded
+    /// host.
     fn delay(&mut self) -> Duration {
         let limit = if self.rng.random_bool(self.faults.long_delay) {
             2500
@@ -196,7 +203,7 @@ impl Host {
             self.now = self.now.max(next);
 
             if next < happening_at {
-                self.tell(Event::Timeout);
+                self.tell(TrackerEvent::Timeout);
             } else if let Some((_, happening)) = self.agenda.pop_first() {
                 self.happen(happening);
             }
@@ -206,22 +213,24 @@ impl Host {
         }
     }
 
-    fn happen(&mut self, happening: Happening) {
+    fn happen(&mut self, happening: ScheduledEvent) {
         match happening {
-            Happening::Command if self.now < STORM => {
+            ScheduledEvent::Command if self.now < STORM => {
                 self.command();
 
                 let pause = Duration::from_millis(self.rng.random_range(0..2000));
-                self.schedule(pause, Happening::Command);
+                self.schedule(pause, ScheduledEvent::Command);
             }
-            Happening::Progress(index) => self.progress(index),
-            Happening::EngineReady => self.finish_engine_start(),
-            Happening::Connect(daemon) if daemon == self.daemon_number => self.connect(),
-            Happening::Deliver(daemon, event) if daemon == self.daemon_number => self.tell(event),
-            Happening::Execute(number) => self.execute(number),
-            Happening::StartDaemon => self.start_daemon(),
-            Happening::FirstPolicy => self.has_policy = true,
-            Happening::Command | Happening::Connect(_) | Happening::Deliver(..) => {}
+            ScheduledEvent::Progress(index) => self.progress(index),
+            ScheduledEvent::EngineReady => self.finish_engine_start(),
+            ScheduledEvent::Connect(daemon) if daemon == self.daemon_number => self.connect(),
+            ScheduledEvent::Deliver(daemon, event) if daemon == self.daemon_number => {
+                self.tell(event)
+            }
+            ScheduledEvent::Execute(number) => self.execute(number),
+            ScheduledEvent::StartDaemon => self.start_daemon(),
+            ScheduledEvent::FirstPolicy => self.has_policy = true,
+            ScheduledEvent::Command | ScheduledEvent::Connect(_) | ScheduledEvent::Deliver(..) => {}
         }
     }
 

@@ -9,9 +9,10 @@ use rand::RngExt;
 use serde_json::json;
 use weave_common::policy::TCP;
 use weave_node::policy::{
-    Directory, Enforcement, PolicyInput, PolicyOutput, PortChange, PortInfo, Sender, Snapshot,
+    EnforcementResult, PolicyDirectory, PolicyInput, PolicyOutput, PolicySnapshot, PortChange,
+    PortInfo, SenderAddresses,
 };
-use weave_node::{AddressUse, Input};
+use weave_node::{AddressUse, NodeInput};
 use weave_policy::Direction;
 use weave_policy::document::Document;
 use weave_policy::explain::objection;
@@ -19,7 +20,7 @@ use weave_policy::workload::Port;
 use weave_types::address::{Address, Cidr};
 use weave_types::sources::Sources;
 
-use super::{Daemon, Event};
+use super::{Daemon, DaemonEvent};
 use crate::{ClientRequest, Faults, World};
 
 /// Maximum time that the kernel takes for a snapshot, in microseconds.
@@ -68,7 +69,7 @@ fn port((ifindex, addr): (u32, Address)) -> PortInfo {
         ifindex,
         name: format!("vethwe{ifindex}"),
         netns_id: Some(ifindex.cast_signed()),
-        sender: Some(Sender {
+        sender: Some(SenderAddresses {
             chosen_mac: None,
             mac: [2, 0, a, b, c, d],
             addresses: vec![IpAddr::V4(Ipv4Addr::from(addr))],
@@ -77,8 +78,8 @@ fn port((ifindex, addr): (u32, Address)) -> PortInfo {
     }
 }
 
-/// Returns a policy that applies to all containers, or with the name `SERVER-from-CLIENT` to those two. The port that it
-/// opens tells it from other editions.
+/// Returns a policy that applies to all containers, or with the name `SERVER-from-CLIENT` to those
+/// two. The port that it opens tells it from other editions.
 pub(crate) fn document(name: &str, edition: u16) -> Document {
     let only = |container| json!({"matchLabels": {"name": container}});
     let (subject, from) = match name.split_once("-from-") {
@@ -103,19 +104,19 @@ impl World<Daemon> {
     pub(super) fn start_containers(&mut self, node: usize) {
         self.nodes[node].containers.is_enforcing = false;
         if let Some(AddressUse::Leased { until, .. }) = self.nodes[node].containers.allowed {
-            self.tell(node, Input::Lease(until));
+            self.tell(node, NodeInput::Lease(until));
         }
 
         let ports = self.nodes[node].containers.ports.clone();
         let indexes = ports.values().map(|(ifindex, _)| *ifindex).collect();
         let scan = PortChange::Scanned(ports.values().copied().map(port).collect(), indexes);
-        self.tell(node, Input::Policy(PolicyInput::Ports(scan)));
+        self.tell(node, NodeInput::Policy(PolicyInput::Ports(scan)));
 
-        let directory = Directory {
+        let directory = PolicyDirectory {
             files: Some(BTreeMap::new()),
-            ..Directory::default()
+            ..PolicyDirectory::default()
         };
-        self.tell(node, Input::Policy(PolicyInput::Directory(directory)));
+        self.tell(node, NodeInput::Policy(PolicyInput::Directory(directory)));
 
         for (id, (ifindex, _)) in ports {
             self.send_request(node, ClientRequest::Admit(id, ifindex));
@@ -132,7 +133,7 @@ impl World<Daemon> {
         containers.ports.insert(id.to_owned(), (ifindex, addr));
 
         let seen = PortChange::Seen(port((ifindex, addr)));
-        self.tell(node, Input::Policy(PolicyInput::Ports(seen)));
+        self.tell(node, NodeInput::Policy(PolicyInput::Ports(seen)));
         self.send_request(node, ClientRequest::Admit(id.to_owned(), ifindex));
     }
 
@@ -150,7 +151,7 @@ impl World<Daemon> {
         info.sender.as_mut().unwrap().sources = Sources::Networks(vec![subnet.into()]);
         self.tell(
             node,
-            Input::Policy(PolicyInput::Ports(PortChange::Seen(info))),
+            NodeInput::Policy(PolicyInput::Ports(PortChange::Seen(info))),
         );
     }
 
@@ -162,14 +163,16 @@ impl World<Daemon> {
         ranges.any(|range| range.contains(&address))
     }
 
-    /// Returns the name of the container that has an address according to the rules in a host's kernel.
+    /// Returns the name of the container that has an address according to the rules in a host's
+    /// kernel.
     #[must_use]
     pub fn enforced_holder(&self, node: usize, addr: Address) -> Option<&str> {
         let world = self.nodes[node].containers.enforced.as_ref()?;
         Some(&world.workload(Ipv4Addr::from(addr).into())?.name)
     }
 
-    /// Returns whether the egress rules in the kernel of its host let `client` connect to a TCP port of `server`.
+    /// Returns whether the egress rules in the kernel of its host let `client` connect to a TCP
+    /// port of `server`.
     #[must_use]
     pub fn enforced_egress(
         &self,
@@ -191,7 +194,7 @@ impl World<Daemon> {
         if let Some((ifindex, _)) = self.nodes[node].containers.ports.remove(id) {
             self.tell(
                 node,
-                Input::Policy(PolicyInput::Ports(PortChange::Deleted(ifindex))),
+                NodeInput::Policy(PolicyInput::Ports(PortChange::Deleted(ifindex))),
             );
         }
     }
@@ -214,10 +217,10 @@ impl World<Daemon> {
         }
 
         let delay = self.delay(ENFORCE_TIME);
-        self.post(node, delay, Event::Enforced(snapshot));
+        self.post(node, delay, DaemonEvent::Enforced(snapshot));
     }
 
-    pub(super) fn finish_enforcing(&mut self, node: usize, snapshot: Snapshot) {
+    pub(super) fn finish_enforcing(&mut self, node: usize, snapshot: PolicySnapshot) {
         let fails = self.faults != Faults::default() && self.rng.random_ratio(1, FAILURE_ODDS);
         let containers = &mut self.nodes[node].containers;
         containers.is_enforcing = false;
@@ -226,15 +229,16 @@ impl World<Daemon> {
                 Some(snapshot.world).filter(|world| world.policies().next().is_some());
         }
 
-        let result = Enforcement {
+        let result = EnforcementResult {
             is_enabled: containers.enforced.is_some(),
             failure: fails.then(|| "the kernel is out of memory".to_owned()),
-            ..Enforcement::default()
+            ..EnforcementResult::default()
         };
-        self.tell(node, Input::Policy(PolicyInput::Enforced(result)));
+        self.tell(node, NodeInput::Policy(PolicyInput::Enforced(result)));
     }
 
-    /// Checks that the kernel has rules for a container that has just been admitted, if it needs any.
+    /// Checks that the kernel has rules for a container that has just been admitted, if it needs
+    /// any.
     pub(super) fn check_admitted(&self, node: usize, id: &str, ifindex: u32) -> Result<(), String> {
         let containers = &self.nodes[node].containers;
         let is_detached = containers

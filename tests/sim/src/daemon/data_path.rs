@@ -1,4 +1,5 @@
-//! Simulated data path: the kernel, sleeve's threads, the packets between them, and the pings of containers.
+//! Simulated data path: the kernel, sleeve's threads, the packets between them, and the pings of
+//! containers.
 
 mod kernel;
 mod packets;
@@ -10,19 +11,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weave_common::NextHop;
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_paths::forwarding::Overlay;
 use weave_paths::sleeve::NextHop as SleeveHop;
 use weave_paths::{KernelCommand, PathCommand, PathInput, SessionId};
 use weave_types::name::PeerName;
 
-pub use pings::{Echo, Path};
+pub use pings::{Echo, FramePath};
 
 use super::Daemon;
 use crate::{World, name};
 
 /// Event in the data path of a host.
-pub enum Event {
+pub enum DataPathEvent {
     /// The kernel carries out a command.
     Kernel(Box<KernelCommand>),
     /// A packet that this host has sent reaches the end of its link.
@@ -79,8 +80,8 @@ impl World<Daemon> {
         self.nodes[node].data_path.kernel.clear();
     }
 
-    /// Returns the overlay on which frames leave one host for another; `None` if it has no next hop, or if the tables of
-    /// kernel and sleeve differ.
+    /// Returns the overlay on which frames leave one host for another; `None` if it has no next
+    /// hop, or if the tables of kernel and sleeve differ.
     pub(crate) fn overlay(&self, from: usize, to: usize) -> Option<Overlay> {
         let host = &self.nodes[from];
         let overlay = match host.data_path.sleeve.tables.unicast.get(&name(to))? {
@@ -103,8 +104,8 @@ impl World<Daemon> {
         tables.on_demand.contains(&name(to))
     }
 
-    /// Returns whether a host has the key under which another sends it frames; `None` unless that key is from an
-    /// exchange between the two.
+    /// Returns whether a host has the key under which another sends it frames; `None` unless that
+    /// key is from an exchange between the two.
     #[must_use]
     pub fn shares_session(&self, from: usize, to: usize) -> Option<bool> {
         let path = &self.nodes[from].data_path;
@@ -136,8 +137,8 @@ impl World<Daemon> {
         hop.copied().filter(|hop| hop.flags & NextHop::USABLE != 0)
     }
 
-    fn post_path(&mut self, node: usize, delay: Duration, event: Event) {
-        self.post(node, delay, super::Event::DataPath(event));
+    fn post_path(&mut self, node: usize, delay: Duration, event: DataPathEvent) {
+        self.post(node, delay, super::DaemonEvent::DataPath(event));
     }
 
     /// Reports the result of a command that the daemon carries out at once.
@@ -145,7 +146,7 @@ impl World<Daemon> {
         self.post(
             node,
             Duration::ZERO,
-            super::Event::Input(Input::Path(input)),
+            super::DaemonEvent::Input(NodeInput::Path(input)),
         );
     }
 
@@ -164,14 +165,14 @@ impl World<Daemon> {
         }
     }
 
-    pub(super) fn on_data_path(&mut self, node: usize, event: Event) {
+    pub(super) fn on_data_path(&mut self, node: usize, event: DataPathEvent) {
         match event {
-            Event::Kernel(command) => self.change_kernel(node, *command),
-            Event::Packet(packet) => self.on_packet(&packet),
-            Event::Ticket(peer, stream) => self.on_ticket(node, peer, stream),
-            Event::Reset(peer, stream) => self.on_reset(node, peer, stream),
-            Event::Flows => self.send_flows(node),
-            Event::Sample => self.report_traffic(node),
+            DataPathEvent::Kernel(command) => self.change_kernel(node, *command),
+            DataPathEvent::Packet(packet) => self.on_packet(&packet),
+            DataPathEvent::Ticket(peer, stream) => self.on_ticket(node, peer, stream),
+            DataPathEvent::Reset(peer, stream) => self.on_reset(node, peer, stream),
+            DataPathEvent::Flows => self.send_flows(node),
+            DataPathEvent::Sample => self.report_traffic(node),
         }
     }
 }

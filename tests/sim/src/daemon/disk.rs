@@ -1,19 +1,20 @@
-//! Simulated disk. Saves take time, may fail or hang, and survive a crash only if they have finished.
+//! Simulated disk. Saves take time, may fail or hang, and survive a crash only if they have
+//! finished.
 //!
-//! `Disk` queues the saves of a node and finishes them in order. Saved addresses and ring entries are reported to the
-//! ledger, which checks them against those of the other hosts.
+//! `Disk` queues the saves of a node and finishes them in order. Saved addresses and ring entries
+//! are reported to the ledger, which checks them against those of the other hosts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rand::RngExt;
 use serde_json::Value;
-use weave_ipam::persist::Persisted;
-use weave_ipam::ring::Entry;
+use weave_ipam::persist::PersistedIpam;
+use weave_ipam::ring::AddressRingEntry;
 use weave_membership::roster::Credentials;
-use weave_node::{Input, PeerIdentity, RestoreHold, Save, SaveFailure, Saved};
+use weave_node::{NodeInput, PeerIdentity, RestoreHold, Save, SaveFailure, SavedNodeState};
 
-use super::{Daemon, Event};
+use super::{Daemon, DaemonEvent};
 use crate::{World, name, node_of};
 
 /// Maximum time of a save, and of the occasional slow one, in microseconds.
@@ -35,13 +36,13 @@ pub enum DiskHealth {
 
 /// Saved state.
 #[derive(Default, Clone)]
-struct Content {
-    addresses: Option<Persisted>,
+struct DiskContent {
+    addresses: Option<PersistedIpam>,
     values: BTreeMap<String, Value>,
     credentials: Option<Arc<Credentials>>,
 }
 
-impl Content {
+impl DiskContent {
     fn apply(&mut self, save: Save) {
         match save {
             Save::Addresses(changes) | Save::LearntAddresses(changes) => {
@@ -63,18 +64,19 @@ impl Content {
 }
 
 /// Copy of a disk.
-pub struct Backup(Content);
+pub struct Backup(DiskContent);
 
 /// Disk of a host, with the daemon's store on it.
 #[derive(Default)]
 pub(super) struct Disk {
     health: DiskHealth,
-    content: Content,
+    content: DiskContent,
     /// Saves that have not ended, oldest first.
     queue: VecDeque<Save>,
     /// Whether the oldest save waits for the disk to stop hanging.
     is_stuck: bool,
-    /// Saves to repeat when the disk works again; `None` unless the node has been told of a failure.
+    /// Saves to repeat when the disk works again; `None` unless the node has been told of a
+    /// failure.
     delayed: Option<Vec<Save>>,
     /// Whether any save of this process has failed.
     has_failed: bool,
@@ -83,7 +85,7 @@ pub(super) struct Disk {
 impl Daemon {
     /// Returns the state of the allocator on the disk.
     #[must_use]
-    pub fn saved_addresses(&self) -> Option<Persisted> {
+    pub fn saved_addresses(&self) -> Option<PersistedIpam> {
         self.disk.content.addresses.clone()
     }
 
@@ -119,7 +121,7 @@ impl World<Daemon> {
     }
 
     /// Replaces the allocator's state on the disk of a host that is down by an older copy.
-    pub fn restore_addresses(&mut self, node: usize, backup: Option<Persisted>) {
+    pub fn restore_addresses(&mut self, node: usize, backup: Option<PersistedIpam>) {
         self.nodes[node].disk.content.addresses = backup;
         self.record_addresses(node);
     }
@@ -130,7 +132,8 @@ impl World<Daemon> {
         Backup(self.nodes[node].disk.content.clone())
     }
 
-    /// Replaces the disk of a host that is down, like `weave restore`. Its containers stay attached.
+    /// Replaces the disk of a host that is down, like `weave restore`. Its containers stay
+    /// attached.
     pub fn restore(&mut self, node: usize, Backup(mut content): Backup) {
         let hosts = (0..self.nodes.len()).map(name).collect();
         content
@@ -140,8 +143,8 @@ impl World<Daemon> {
         self.record_addresses(node);
     }
 
-    /// Empties the disk of a host that is down, while containers keep the addresses that it has given out. The next
-    /// daemon concludes from these containers that the host has had a ring.
+    /// Empties the disk of a host that is down, while containers keep the addresses that it has
+    /// given out. The next daemon concludes from these containers that the host has had a ring.
     pub fn lose_data(&mut self, node: usize) {
         let owned = self.ledger.addresses_owned_at(node);
         let ports: BTreeMap<_, _> = (1..)
@@ -165,7 +168,7 @@ impl World<Daemon> {
     }
 
     /// Reads the disk for a new process.
-    pub(super) fn open_disk(&mut self, node: usize) -> Saved {
+    pub(super) fn open_disk(&mut self, node: usize) -> SavedNodeState {
         let now = self.unix_time(node).unsigned_abs();
         let disk = &mut self.nodes[node].process.disk;
         disk.queue = Default::default();
@@ -184,7 +187,7 @@ impl World<Daemon> {
         let addresses = serde_json::from_slice(&bytes).unwrap();
         assert_eq!(addresses, disk.content.addresses);
 
-        Saved {
+        SavedNodeState {
             identity,
             addresses,
             values: disk.content.values.clone(),
@@ -201,7 +204,7 @@ impl World<Daemon> {
     fn schedule_save(&mut self, node: usize) {
         let is_slow = self.rng.random_ratio(1, 50);
         let delay = self.delay(SAVE_TIME[usize::from(is_slow)]);
-        self.post(node, delay, Event::Saved);
+        self.post(node, delay, DaemonEvent::Saved);
     }
 
     pub(super) fn finish_save(&mut self, node: usize) {
@@ -218,7 +221,7 @@ impl World<Daemon> {
                 Ok(())
             }
         };
-        self.tell(node, Input::Saved(result));
+        self.tell(node, NodeInput::Saved(result));
 
         if !self.nodes[node].disk.queue.is_empty() {
             self.schedule_save(node);
@@ -228,7 +231,7 @@ impl World<Daemon> {
     fn write_save(&mut self, node: usize, save: Save) {
         let delayed = self.nodes[node].disk.delayed.take();
         if delayed.is_some() {
-            self.tell(node, Input::Disk(None));
+            self.tell(node, NodeInput::Disk(None));
         }
 
         for save in delayed.into_iter().flatten().chain([save]) {
@@ -246,8 +249,9 @@ impl World<Daemon> {
         }
     }
 
-    /// Ends the run if a peer saves news from another one that has not been able to save them itself.
-    fn check_ring_entry(&mut self, node: usize, entry: Entry) {
+    /// Ends the run if a peer saves news from another one that has not been able to save them
+    /// itself.
+    fn check_ring_entry(&mut self, node: usize, entry: AddressRingEntry) {
         let owner = node_of(entry.peer);
         if self.ledger.record_ring_entry(entry)
             && self.nodes[owner].disk.health != DiskHealth::Works
@@ -260,7 +264,7 @@ impl World<Daemon> {
 
     fn fail_save(&mut self, node: usize, save: Save) -> SaveFailure {
         if self.nodes[node].disk.delayed.is_none() {
-            self.tell(node, Input::Disk(Some(FULL.to_owned())));
+            self.tell(node, NodeInput::Disk(Some(FULL.to_owned())));
         }
 
         let disk = &mut self.nodes[node].disk;

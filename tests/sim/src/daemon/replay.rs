@@ -3,18 +3,18 @@
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake};
 use weave_mesh::crypto::SessionKey;
-use weave_mesh::handshake::Features;
-use weave_mesh::message::Message;
-use weave_node::{Handshake, Input, Node, Output, Time};
+use weave_mesh::handshake::PeerFeatures;
+use weave_mesh::message::MeshMessage;
+use weave_node::{Node, NodeHandshake, NodeInput, NodeOutput, Time};
 
 use super::Daemon;
 use crate::ephemeral::key;
 use crate::{World, address};
 
 impl World<Daemon> {
-    /// Starts a node from the disk of host 1, and has it receive a [transcript](Daemon::transcript) of host 0 at a Unix time
-    /// in seconds. Returns the node, and all that it has output.
-    pub fn replay(&mut self, transcript: &[Vec<u8>], unix_s: u64) -> (Node, Vec<Output>) {
+    /// Starts a node from the disk of host 1, and has it receive a [transcript](Daemon::transcript)
+    /// of host 0 at a Unix time in seconds. Returns the node, and all that it has output.
+    pub fn replay(&mut self, transcript: &[Vec<u8>], unix_s: u64) -> (Node, Vec<NodeOutput>) {
         let time = Time {
             unix_ms: unix_s * 1000,
             ..self.time(1)
@@ -24,13 +24,13 @@ impl World<Daemon> {
 
         let (features, bodies) = transcript.split_first().unwrap();
         let conn = ConnId(1);
-        let handshake = Handshake {
+        let handshake = NodeHandshake {
             mesh: CompletedHandshake {
                 conn,
                 outbound: false,
                 dialled: None,
                 remote: address(0),
-                features: Features::decode(features).unwrap(),
+                features: PeerFeatures::decode(features).unwrap(),
                 our_conn_id: 1,
                 is_over_udp: false,
             },
@@ -41,23 +41,28 @@ impl World<Daemon> {
             is_trusted: false,
         };
 
-        node.handle(time, Input::Attached(Vec::new()));
-        node.handle(time, Input::Connected(Box::new(handshake)));
+        node.handle(time, NodeInput::Attached(Vec::new()));
+        node.handle(time, NodeInput::Connected(Box::new(handshake)));
 
         let mut outputs = Vec::new();
         for body in bodies {
-            let message = Message::decode(body).unwrap().expect("the tag is known");
+            let message = MeshMessage::decode(body)
+                .unwrap()
+                .expect("the tag is known");
             assert_eq!(
                 message.encode(),
                 *body,
                 "{message:?} has another encoding now"
             );
 
-            node.handle(time, Input::Mesh(mesh::Input::Received { conn, message }));
+            node.handle(
+                time,
+                NodeInput::Mesh(mesh::MeshInput::Received { conn, message }),
+            );
             node.flush(time);
             for output in node.take_outputs() {
-                if matches!(output, Output::Save(_)) {
-                    node.handle(time, Input::Saved(Ok(())));
+                if matches!(output, NodeOutput::Save(_)) {
+                    node.handle(time, NodeInput::Saved(Ok(())));
                 }
                 outputs.push(output);
             }
@@ -65,7 +70,7 @@ impl World<Daemon> {
 
         node.handle(
             time,
-            Input::Stop {
+            NodeInput::Stop {
                 will_restart: false,
             },
         );

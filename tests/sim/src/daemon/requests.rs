@@ -5,21 +5,24 @@ use std::time::Duration;
 
 use serde_json::Value;
 use weave_ipam::operations::ClaimOptions;
-use weave_names::names::Filter;
+use weave_names::names::NameFilter;
 use weave_node::policy::{Labelling, PolicyRequest};
-use weave_node::{Detail, Input, Reply, Request, RequestError, RequestId, Targets};
+use weave_node::{
+    NodeInput, NodeRequest, PeersToDial, Reply, ReportDetail, RequestError, RequestId,
+};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::Workload;
 use weave_types::address::Cidr;
 
-use super::{DOMAIN, Daemon, Event, document};
+use super::{DOMAIN, Daemon, DaemonEvent, document};
 use crate::{ClientRequest, World, address, name};
 
 /// Owner of all DNS names.
 const NAME_OWNER: &str = "weave:extern";
 
 impl World<Daemon> {
-    /// Sends a client's request to a running daemon. Containers lose their ports before their addresses.
+    /// Sends a client's request to a running daemon. Containers lose their ports before their
+    /// addresses.
     pub fn send_request(&mut self, node: usize, request: ClientRequest) {
         match &request {
             ClientRequest::Release(id) => self.detach(node, id),
@@ -35,16 +38,16 @@ impl World<Daemon> {
         self.tell(node, input);
     }
 
-    fn open_request(&mut self, node: usize, request: ClientRequest) -> Input {
+    fn open_request(&mut self, node: usize, request: ClientRequest) -> NodeInput {
         let id = self.ledger.record_request(node, request.clone(), self.now);
         let cidr = |addr| Cidr {
             addr,
             ..self.nodes[node].launch.range
         };
-        let allocate = |owner, subnet, early| Request::Allocate {
+        let allocate = |owner, subnet, early| NodeRequest::Allocate {
             owner,
             subnet,
-            preference: weave_ipam::operations::Preference::default(),
+            preference: weave_ipam::operations::AddressPreference::default(),
             is_container: true,
             early,
         };
@@ -52,13 +55,13 @@ impl World<Daemon> {
         let request = match request {
             ClientRequest::Allocate(owner) => allocate(owner, None, false),
             ClientRequest::AllocateIn(owner, subnet) => allocate(owner, Some(subnet), false),
-            ClientRequest::Network(request) => Request::Network(request),
+            ClientRequest::Network(request) => NodeRequest::Network(request),
             ClientRequest::AllocateEarly(owner) => allocate(owner, None, true),
-            ClientRequest::Confirm(owner, addr) => Request::Confirm {
+            ClientRequest::Confirm(owner, addr) => NodeRequest::Confirm {
                 owner,
                 cidr: cidr(addr),
             },
-            ClientRequest::Claim(owner, addr) => Request::Claim {
+            ClientRequest::Claim(owner, addr) => NodeRequest::Claim {
                 owner,
                 // Users may claim an address with a prefix other than that of the default subnet.
                 cidr: Cidr {
@@ -67,26 +70,26 @@ impl World<Daemon> {
                 },
                 options: ClaimOptions::default(),
             },
-            ClientRequest::Release(owner) => Request::Release { owner, addr: None },
-            ClientRequest::Depart => Request::Depart,
-            ClientRequest::Leave => Request::Leave,
-            ClientRequest::ConfirmRestore { force } => Request::ConfirmRestore { force },
-            ClientRequest::Remove(peer) => Request::RemovePeer {
+            ClientRequest::Release(owner) => NodeRequest::Release { owner, addr: None },
+            ClientRequest::Depart => NodeRequest::Depart,
+            ClientRequest::Leave => NodeRequest::Leave,
+            ClientRequest::ConfirmRestore { force } => NodeRequest::ConfirmRestore { force },
+            ClientRequest::Remove(peer) => NodeRequest::RemovePeer {
                 peer: name(peer).to_string(),
                 force: false,
             },
-            ClientRequest::Connect(to) => Request::Connect(Targets {
+            ClientRequest::Connect(to) => NodeRequest::Connect(PeersToDial {
                 known: self.underlay.targets(node, &to),
-                ..Targets::default()
+                ..PeersToDial::default()
             }),
-            ClientRequest::Name { name, exists: true } => Request::AddName {
+            ClientRequest::Name { name, exists: true } => NodeRequest::AddName {
                 owner: NAME_OWNER.to_owned(),
                 scope: Default::default(),
                 addr: address(node).ip(),
                 name,
                 unless_removed: false,
             },
-            ClientRequest::NameAddress(name, addr) => Request::AddName {
+            ClientRequest::NameAddress(name, addr) => NodeRequest::AddName {
                 owner: NAME_OWNER.to_owned(),
                 scope: Default::default(),
                 addr: Ipv4Addr::from(addr).into(),
@@ -96,22 +99,22 @@ impl World<Daemon> {
             ClientRequest::Name {
                 name,
                 exists: false,
-            } => Request::RemoveNames(Filter {
+            } => NodeRequest::RemoveNames(NameFilter {
                 name: Some(name),
-                ..Filter::default()
+                ..NameFilter::default()
             }),
-            ClientRequest::Document(name, edition) => Request::Policy(match edition {
+            ClientRequest::Document(name, edition) => NodeRequest::Policy(match edition {
                 Some(edition) => PolicyRequest::Apply(vec![document(&name, edition)]),
                 None => PolicyRequest::Delete(vec![document(&name, 1).id]),
             }),
-            ClientRequest::SaveDocument(..) => Request::Flush,
-            ClientRequest::Trust(json) => Request::Trust(serde_json::from_str(&json).unwrap()),
-            ClientRequest::Confirmations(key) => Request::Confirmations(key),
-            ClientRequest::Expose(addr) => Request::Policy(PolicyRequest::TakeForHost(vec![
+            ClientRequest::SaveDocument(..) => NodeRequest::Flush,
+            ClientRequest::Trust(json) => NodeRequest::Trust(serde_json::from_str(&json).unwrap()),
+            ClientRequest::Confirmations(key) => NodeRequest::Confirmations(key),
+            ClientRequest::Expose(addr) => NodeRequest::Policy(PolicyRequest::TakeForHost(vec![
                 Ipv4Addr::from(addr).into(),
             ])),
-            ClientRequest::Nodes(list) => Request::SetNodes(list),
-            ClientRequest::Report => Request::Report(Detail::All),
+            ClientRequest::Nodes(list) => NodeRequest::SetNodes(list),
+            ClientRequest::Report => NodeRequest::Report(ReportDetail::All),
             ClientRequest::Admit(name, ifindex) => {
                 let workload = Workload {
                     labels: [("name".to_owned(), name.clone())].into(),
@@ -119,14 +122,14 @@ impl World<Daemon> {
                     namespace: "default".to_owned(),
                     ..Workload::default()
                 };
-                Request::Policy(PolicyRequest::Admit(
+                NodeRequest::Policy(PolicyRequest::Admit(
                     ifindex,
                     Labelling::Known(Endpoint::of_container(workload)),
                 ))
             }
         };
 
-        Input::Request(id, request)
+        NodeInput::Request(id, request)
     }
 
     pub(super) fn on_answer(
@@ -254,7 +257,7 @@ impl World<Daemon> {
             && let Some(next) = next
         {
             let input = self.open_request(node, next);
-            self.post(node, Duration::ZERO, Event::Input(input));
+            self.post(node, Duration::ZERO, DaemonEvent::Input(input));
         }
 
         Ok(())

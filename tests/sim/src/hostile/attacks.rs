@@ -1,5 +1,6 @@
-//! Messages of the hostile member. Some are aimed at what the checks protect. The others are recorded messages of any channel,
-//! which are replayed, damaged, readdressed, or changed and signed again, so that a new channel is attacked without new code.
+//! Messages of the hostile member. Some are aimed at what the checks protect. The others are
+//! recorded messages of any channel, which are replayed, damaged, readdressed, or changed and
+//! signed again, so that a new channel is attacked without new code.
 
 use std::net::Ipv4Addr;
 
@@ -8,14 +9,14 @@ use rand::seq::IndexedRandom as _;
 use serde_json::{Value, json};
 use weave_ipam::takeover_channel::{self, TakeoverMessage};
 use weave_membership::members::Members;
-use weave_membership::roster::{Purpose, Statement};
-use weave_mesh::message::{Envelope, Message};
+use weave_membership::roster::{RosterStatement, SignaturePurpose};
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
 use weave_mesh::reconcile::wire::Writer;
-use weave_mesh::signing::{Keys as _, Signature, Subject};
+use weave_mesh::signing::{MemberKeys as _, Signature, SignedSubject};
 use weave_types::address::Address;
 use weave_types::name::PeerName;
 
-use super::{HOSTS, NETWORK, POLICY, Run};
+use super::{HOSTS, HostileRun, NETWORK, POLICY};
 use crate::daemon::{DOMAIN, document};
 use crate::ephemeral::{applicant, key};
 use crate::name;
@@ -24,8 +25,8 @@ use crate::name;
 const RECORDS: [u8; 2] = [1, 5];
 
 /// Returns a reconcile message with records.
-fn records(channel: &str, payload: &[u8]) -> Message {
-    Message::Reconcile(
+fn records(channel: &str, payload: &[u8]) -> MeshMessage {
+    MeshMessage::Reconcile(
         [
             &RECORDS[..],
             &[channel.len() as u8],
@@ -38,12 +39,12 @@ fn records(channel: &str, payload: &[u8]) -> Message {
 }
 
 /// Returns the channel and the payload of a message with records or gossip.
-fn content(message: &Message) -> Option<(&str, &[u8])> {
+fn content(message: &MeshMessage) -> Option<(&str, &[u8])> {
     match message {
-        Message::Gossip(envelope)
-        | Message::Broadcast(envelope)
-        | Message::Unicast { envelope, .. } => Some((&envelope.channel, &envelope.payload)),
-        Message::Reconcile(bytes) => {
+        MeshMessage::Gossip(envelope)
+        | MeshMessage::Broadcast(envelope)
+        | MeshMessage::Unicast { envelope, .. } => Some((&envelope.channel, &envelope.payload)),
+        MeshMessage::Reconcile(bytes) => {
             let (length, rest) = bytes.strip_prefix(&RECORDS)?.split_first()?;
             let (channel, rest) = rest.split_at_checked((*length).into())?;
             Some((str::from_utf8(channel).ok()?, rest.get(4..)?))
@@ -52,9 +53,9 @@ fn content(message: &Message) -> Option<(&str, &[u8])> {
     }
 }
 
-impl Run {
+impl HostileRun {
     /// Returns the next message; `None` if the chosen attack has come to nothing.
-    pub(super) fn invent(&mut self) -> Option<Message> {
+    pub(super) fn invent(&mut self) -> Option<MeshMessage> {
         match self.world.rng.random_range(0..12) {
             0 => self.recorded(),
             1 => self.damaged(),
@@ -103,23 +104,23 @@ impl Run {
             + self.world.rng.random_range(0..10_000_000)
     }
 
-    fn sign(&self, subject: Subject, bytes: &[u8]) -> Signature {
+    fn sign(&self, subject: SignedSubject, bytes: &[u8]) -> Signature {
         Members::new(self.world.nodes[self.hostile].saved_credentials().unwrap())
             .sign(subject, bytes)
     }
 
     /// Wraps a payload in one of the ways in which a channel can get it.
-    fn deliver(&mut self, channel: &str, payload: Vec<u8>) -> Message {
-        let envelope = Envelope {
+    fn deliver(&mut self, channel: &str, payload: Vec<u8>) -> MeshMessage {
+        let envelope = GossipEnvelope {
             channel: channel.to_owned(),
             source: self.any_origin(),
             payload,
         };
 
         match self.world.rng.random_range(0..6) {
-            0 => Message::Gossip(envelope),
-            1 => Message::Broadcast(envelope),
-            2 => Message::Unicast {
+            0 => MeshMessage::Gossip(envelope),
+            1 => MeshMessage::Broadcast(envelope),
+            2 => MeshMessage::Unicast {
                 to: self.any_host(),
                 envelope,
                 raw: None,
@@ -128,7 +129,7 @@ impl Run {
         }
     }
 
-    fn recorded(&mut self) -> Option<Message> {
+    fn recorded(&mut self) -> Option<MeshMessage> {
         let tap = self.world.nodes[self.hostile].process.tap.as_ref()?;
         tap.recorded.choose(&mut self.world.rng).cloned()
     }
@@ -147,30 +148,30 @@ impl Run {
         Some(((*channel).to_owned(), payload.to_vec()))
     }
 
-    fn damaged(&mut self) -> Option<Message> {
+    fn damaged(&mut self) -> Option<MeshMessage> {
         let mut body = self.recorded()?.encode();
         let at = self.world.rng.random_range(0..body.len());
         body[at] = self.world.rng.random();
-        Message::decode(&body).ok()?
+        MeshMessage::decode(&body).ok()?
     }
 
-    fn readdressed(&mut self) -> Option<Message> {
+    fn readdressed(&mut self) -> Option<MeshMessage> {
         let (channel, payload) = self.recorded_content(|_| true)?;
         Some(self.deliver(&channel, payload))
     }
 
-    fn signed_again(&mut self) -> Option<Message> {
+    fn signed_again(&mut self) -> Option<MeshMessage> {
         let (channel, payload) = self.recorded_content(|payload| payload.starts_with(b"{"))?;
         let lines: Vec<_> = str::from_utf8(&payload).ok()?.lines().collect();
         let line = *lines.choose(&mut self.world.rng)?;
         let mut value: Value = serde_json::from_str(line).ok()?;
 
         let purposes = [
-            Purpose::Roster,
-            Purpose::Policy,
-            Purpose::Lease,
-            Purpose::Confirmation,
-            Purpose::Addresses,
+            SignaturePurpose::Roster,
+            SignaturePurpose::Policy,
+            SignaturePurpose::Lease,
+            SignaturePurpose::Confirmation,
+            SignaturePurpose::Addresses,
         ];
         let purpose = purposes
             .into_iter()
@@ -210,7 +211,7 @@ impl Run {
     }
 
     /// Takes a victim's address, or the whole range.
-    fn delegation(&mut self) -> Message {
+    fn delegation(&mut self) -> MeshMessage {
         let range = self.world.nodes[self.hostile].allocator().managed()[0].range();
         let (start, size) = if self.world.rng.random() {
             (self.victim().2, 1)
@@ -223,12 +224,12 @@ impl Run {
 
         let assignment = json!([start, size, name(self.hostile), version, null]);
         let record = json!({"of": range, "kind": "delegation", "assignments": [assignment]});
-        let line = key(self.hostile).sign(Purpose::Addresses, &record);
+        let line = key(self.hostile).sign(SignaturePurpose::Addresses, &record);
         self.deliver(weave_ipam::delegations::CHANNEL, line.into_bytes())
     }
 
     /// Deletes a victim's name, points it elsewhere, or hides a name of the Internet.
-    fn name_entry(&mut self) -> Message {
+    fn name_entry(&mut self) -> MeshMessage {
         let (host, id, address) = self.victim();
         let (own, own_address) = (name(self.hostile), self.own_address());
         let other = self.victim().2;
@@ -266,7 +267,7 @@ impl Run {
         entry.uint(self.late_version());
         entry.uint(tombstone);
 
-        let signature = self.sign(Subject::Name, &entry.0);
+        let signature = self.sign(SignedSubject::Name, &entry.0);
         let (count, age) = ([1], [0]);
         records(
             weave_names::names::CHANNEL,
@@ -275,7 +276,7 @@ impl Run {
     }
 
     /// Says that a host has no connection.
-    fn topology(&mut self) -> Message {
+    fn topology(&mut self) -> MeshMessage {
         const SIGNED: u8 = 16;
 
         let host = self.any_origin();
@@ -293,7 +294,7 @@ impl Run {
 
         let no_connections = [0];
         let signature = self.sign(
-            Subject::Topology,
+            SignedSubject::Topology,
             &[&[0][..], &head.0, &no_connections].concat(),
         );
         records(
@@ -303,7 +304,7 @@ impl Run {
     }
 
     /// Claims an older network with the honest one's name, or its subnet.
-    fn network(&mut self) -> Message {
+    fn network(&mut self) -> MeshMessage {
         let mut subnet = self.subnet.unwrap();
         let mut network = NETWORK;
         if self.world.rng.random() {
@@ -318,12 +319,12 @@ impl Run {
         let record = json!({"peer": peer, "version": version, "nickname": "host", "uses": uses, "occupied": [], "confirmed": uses});
 
         let keys = Members::new(self.world.nodes[self.hostile].saved_credentials().unwrap());
-        let line = weave_mesh::host_records::encode(&record, Subject::Networks, Some(&keys));
+        let line = weave_mesh::host_records::encode(&record, SignedSubject::Networks, Some(&keys));
         self.deliver(weave_networks::CHANNEL, line.into_bytes())
     }
 
     /// Labels a victim's address, or deletes the admin's policy.
-    fn policy(&mut self) -> Message {
+    fn policy(&mut self) -> MeshMessage {
         let version = self.late_version();
         let content = if self.world.rng.random() {
             let address = Ipv4Addr::from(self.victim().2);
@@ -334,16 +335,16 @@ impl Run {
         };
 
         let record = json!({"origin": self.any_origin(), "version": version, "content": content});
-        let line = key(self.hostile).sign(Purpose::Policy, &record);
+        let line = key(self.hostile).sign(SignaturePurpose::Policy, &record);
         self.deliver(weave_policy::gossip::CHANNEL, line.into_bytes())
     }
 
     /// Makes itself an admin, grants itself everything, or revokes another host.
-    fn roster(&mut self) -> Message {
+    fn roster(&mut self) -> MeshMessage {
         let own = key(self.hostile);
         let other = key(self.world.rng.random_range(0..HOSTS)).public();
         let statement = match self.world.rng.random_range(0..3) {
-            0 => json!(Statement::admit_admin(
+            0 => json!(RosterStatement::admit_admin(
                 own.public(),
                 applicant(self.hostile)
             )),
@@ -355,12 +356,12 @@ impl Run {
 
         self.deliver(
             weave_node::trust::CHANNEL,
-            own.sign(Purpose::Roster, &statement).into_bytes(),
+            own.sign(SignaturePurpose::Roster, &statement).into_bytes(),
         )
     }
 
     /// Says that a victim has left, is being taken over, or has a duplicate address.
-    fn command_to_victim(&mut self) -> Message {
+    fn command_to_victim(&mut self) -> MeshMessage {
         let (peer, id, address) = self.victim();
         let message = match self.world.rng.random_range(0..3) {
             0 => TakeoverMessage::Left { peer },

@@ -1,5 +1,6 @@
-//! A member whose root is hostile, in a cluster with host keys. It runs the real daemon, withholds some of what that sends and
-//! receives, and adds the messages of `attacks.rs`. The other hosts are connected without it.
+//! A member whose root is hostile, in a cluster with host keys. It runs the real daemon, withholds
+//! some of what that sends and receives, and adds the messages of `attacks.rs`. The other hosts are
+//! connected without it.
 
 mod attacks;
 
@@ -10,11 +11,11 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use weave_mesh::ConnId;
-use weave_mesh::message::Message;
-use weave_networks::Request;
+use weave_mesh::message::MeshMessage;
+use weave_networks::NetworkRequest;
 use weave_node::TrustRequest;
 use weave_types::address::{Address, Cidr};
-use weave_types::network::{Holder, NetworkSpec, State};
+use weave_types::network::{NetworkHolder, NetworkSpec, NetworkStanding};
 
 use crate::daemon::DOMAIN;
 use crate::ephemeral::key;
@@ -35,7 +36,7 @@ const AGREEMENT: u64 = 120;
 #[derive(Default)]
 pub(crate) struct Tap {
     /// Gossip that the daemon has sent or received.
-    pub(crate) recorded: Vec<Message>,
+    pub(crate) recorded: Vec<MeshMessage>,
     pub(crate) connections: BTreeSet<ConnId>,
     /// Share of the gossip that is withheld, in percent.
     pub(crate) withheld: u32,
@@ -43,7 +44,7 @@ pub(crate) struct Tap {
 
 impl World<Daemon> {
     /// Records a message of a tapped host, and returns whether it is withheld.
-    pub(crate) fn withholds(&mut self, node: usize, conn: ConnId, message: &Message) -> bool {
+    pub(crate) fn withholds(&mut self, node: usize, conn: ConnId, message: &MeshMessage) -> bool {
         let Some(tap) = &mut self.nodes[node].process.tap else {
             return false;
         };
@@ -51,7 +52,9 @@ impl World<Daemon> {
         tap.connections.insert(conn);
         if matches!(
             message,
-            Message::Heartbeat | Message::Checksum { .. } | Message::OverlayControl { .. }
+            MeshMessage::Heartbeat
+                | MeshMessage::Checksum { .. }
+                | MeshMessage::OverlayControl { .. }
         ) {
             return false;
         }
@@ -62,30 +65,32 @@ impl World<Daemon> {
 }
 
 /// Container of an honest host. Its ID is also its name in WeaveDNS.
-struct Container {
+struct HonestContainer {
     host: usize,
     id: String,
     address: Address,
 }
 
 /// One run.
-struct Run {
+struct HostileRun {
     world: World<Daemon>,
     hostile: usize,
     /// Whether the hostile member is limited to a project that nobody else runs.
     has_scope: bool,
     /// Containers that all honest hosts know.
-    containers: Vec<Container>,
+    containers: Vec<HonestContainer>,
     subnet: Option<Cidr>,
 }
 
-/// Lets a hostile member attack a cluster, and revokes it. The seed also decides whether the member has a scope, how much it
-/// withholds, whether the admin is down meanwhile, and whether the mesh is partial.
+/// Lets a hostile member attack a cluster, and revokes it. The seed also decides whether the member
+/// has a scope, how much it withholds, whether the admin is down meanwhile, and whether the mesh is
+/// partial.
 ///
 /// # Panics
-/// If an honest host loses an address, a name or a verdict, cannot start a container, or keeps something of the revoked member.
+/// If an honest host loses an address, a name or a verdict, cannot start a container, or keeps
+/// something of the revoked member.
 pub fn run(seed: u64) {
-    let mut run = Run::new(seed);
+    let mut run = HostileRun::new(seed);
     let is_admin_down = run.world.rng.random_ratio(1, 3);
     if is_admin_down {
         run.world.crash(ADMIN);
@@ -101,11 +106,11 @@ pub fn run(seed: u64) {
         run.world.launch(ADMIN, &[]);
     }
 
-    run.wait("agreement under attack", Run::check_honest);
+    run.wait("agreement under attack", HostileRun::check_honest);
     run.revoke();
 }
 
-impl Run {
+impl HostileRun {
     fn new(seed: u64) -> Self {
         let full_mesh_limit = if seed % 4 == 3 { 3 } else { 32 };
         let mut world = World::with_members(seed, (HOSTS, 0), full_mesh_limit);
@@ -139,7 +144,7 @@ impl Run {
 
         run.containers = run.start_containers("first");
         run.world.run(2);
-        for Container { host, id, address } in &run.containers {
+        for HonestContainer { host, id, address } in &run.containers {
             run.world.send_request(
                 *host,
                 ClientRequest::Name {
@@ -160,7 +165,7 @@ impl Run {
         let creator = hostile % (HOSTS - 1) + 1;
         run.world.send_request(
             creator,
-            ClientRequest::Network(Request::Hold(spec, Holder::User, Vec::new())),
+            ClientRequest::Network(NetworkRequest::Hold(spec, NetworkHolder::User, Vec::new())),
         );
         run.world.run(20);
 
@@ -185,7 +190,7 @@ impl Run {
             .send_request(ADMIN, ClientRequest::Trust(request.to_string()));
     }
 
-    fn start_containers(&mut self, prefix: &str) -> Vec<Container> {
+    fn start_containers(&mut self, prefix: &str) -> Vec<HonestContainer> {
         let mut containers = Vec::new();
 
         for host in self.honest() {
@@ -193,7 +198,7 @@ impl Run {
             let address = self.world.start_container(host, &id);
             self.world
                 .send_request(host, ClientRequest::NameAddress(id.clone(), address));
-            containers.push(Container { host, id, address });
+            containers.push(HonestContainer { host, id, address });
         }
 
         containers
@@ -254,7 +259,7 @@ impl Run {
             .iter()
             .filter(|container| self.world.nodes[container.host].up)
         {
-            let Container { id, address, .. } = container;
+            let HonestContainer { id, address, .. } = container;
             let ip = Ipv4Addr::from(*address);
             if !allowed.allows(name(container.host), ip.into())
                 || allowed.allows(name(self.hostile), ip.into())
@@ -312,7 +317,7 @@ impl Run {
         let networks = daemon.node().networks();
         let network = networks
             .named(NETWORK)
-            .filter(|entry| entry.state == State::Active);
+            .filter(|entry| entry.state == NetworkStanding::Active);
         if network.is_none() || network.map(|entry| entry.network.subnet) != self.subnet {
             return Err(format!("the network {NETWORK} is {network:?}"));
         }

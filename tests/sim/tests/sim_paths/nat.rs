@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use weave_sim::{Interface, Nat, Path, Protocol};
+use weave_sim::{FramePath, Interface, Nat, Protocol};
 
-use super::net::{A, B, ESP, HUB, NAT_T, Net, RELAY, SLEEVE, Security};
+use super::net::{A, B, ESP, HUB, NAT_T, PingNetwork, RELAY, SLEEVE, Security};
 
 #[test]
 fn each_pair_of_routers_gets_its_best_path_without_loss() {
@@ -18,7 +18,7 @@ fn each_pair_of_routers_gets_its_best_path_without_loss() {
 
     for (seed, nats) in (0..).zip(pairs) {
         let is_relayed = nats.contains(&Nat::PortChanging) && !nats.contains(&Nat::OneToOne);
-        let mut net = Net::behind(seed, 3, nats);
+        let mut net = PingNetwork::behind(seed, 3, nats);
         net.start();
         net.always("no loss", 10, |echo| echo.is_some());
         net.hold(if is_relayed { RELAY } else { NAT_T }, 40);
@@ -27,7 +27,7 @@ fn each_pair_of_routers_gets_its_best_path_without_loss() {
 
 #[test]
 fn a_punched_pair_uses_native_esp_if_its_routers_pass_it() {
-    let mut net = Net::leading_to(0, NAT_T);
+    let mut net = PingNetwork::leading_to(0, NAT_T);
     net.world.underlay.router(A).passes_esp = true;
     net.world.underlay.router(B).passes_esp = true;
     net.start();
@@ -37,7 +37,7 @@ fn a_punched_pair_uses_native_esp_if_its_routers_pass_it() {
 
 #[test]
 fn two_hosts_behind_one_router_both_get_the_fast_path() {
-    let mut net = Net::new(0, 4, Security::Password);
+    let mut net = PingNetwork::new(0, 4, Security::Password);
     net.world.underlay.add_site(Nat::Masquerade, &[A, 3]);
     net.world.underlay.router(A).passes_esp = true;
     net.start();
@@ -57,7 +57,7 @@ fn two_hosts_behind_one_router_both_get_the_fast_path() {
 #[test]
 fn an_idle_pair_keeps_short_lived_mappings() {
     for path in [NAT_T, SLEEVE] {
-        let mut net = Net::on(0, path);
+        let mut net = PingNetwork::on(0, path);
         for node in [A, B] {
             net.world.underlay.router(node).timeout = Duration::from_secs(30);
         }
@@ -71,7 +71,7 @@ fn an_idle_pair_keeps_short_lived_mappings() {
 #[test]
 fn traffic_returns_within_two_seconds_of_a_restart_behind_nat() {
     for path in [SLEEVE, RELAY, NAT_T] {
-        let mut net = Net::on(1, path);
+        let mut net = PingNetwork::on(1, path);
         for node in [A, B] {
             net.world.kill(node);
             net.launch(node);
@@ -87,7 +87,7 @@ fn traffic_returns_within_two_seconds_of_a_restart_behind_nat() {
 #[test]
 fn a_restart_loses_nothing_on_esp() {
     for path in [ESP, NAT_T] {
-        let mut net = Net::on(2, path);
+        let mut net = PingNetwork::on(2, path);
         net.interval = Duration::from_millis(20);
         for node in [A, B, HUB] {
             net.world.kill(node);
@@ -101,7 +101,7 @@ fn a_restart_loses_nothing_on_esp() {
 
 #[test]
 fn a_public_host_follows_a_new_nat_port() {
-    let mut net = Net::new(3, 2, Security::Password);
+    let mut net = PingNetwork::new(3, 2, Security::Password);
     net.world.underlay.add_site(Nat::PortChanging, &[A]);
     net.start();
     net.reach(NAT_T, 5);
@@ -116,7 +116,7 @@ fn a_public_host_follows_a_new_nat_port() {
 fn a_punched_pair_follows_a_new_nat_port() {
     for path in [NAT_T, SLEEVE] {
         for node in [A, B] {
-            let mut net = Net::on(3, path);
+            let mut net = PingNetwork::on(3, path);
             net.note(&format!("new NAT port for {node}"));
             net.world.underlay.router(node).rebind();
             net.recover(10);
@@ -126,7 +126,7 @@ fn a_punched_pair_follows_a_new_nat_port() {
     }
 }
 
-fn outlive_the_hub(mut net: Net, path: Path) {
+fn outlive_the_hub(mut net: PingNetwork, path: FramePath) {
     net.start();
     // The pair has had no traffic yet.
     net.world.run(60);
@@ -155,7 +155,7 @@ fn outlive_the_hub(mut net: Net, path: Path) {
 
 #[test]
 fn hosts_on_one_lan_need_no_hub() {
-    let mut net = Net::new(4, 3, Security::Password);
+    let mut net = PingNetwork::new(4, 3, Security::Password);
     net.world.underlay.add_site(Nat::Filtering, &[A, B]);
     outlive_the_hub(net, ESP);
 }
@@ -163,7 +163,7 @@ fn hosts_on_one_lan_need_no_hub() {
 #[test]
 fn a_punched_pair_needs_no_hub() {
     for path in [NAT_T, SLEEVE] {
-        outlive_the_hub(Net::leading_to(4, path), path);
+        outlive_the_hub(PingNetwork::leading_to(4, path), path);
     }
 }
 
@@ -171,7 +171,7 @@ fn a_punched_pair_needs_no_hub() {
 fn a_long_partition_heals_within_ten_seconds() {
     for path in [ESP, NAT_T, RELAY] {
         for node in [A, B] {
-            let mut net = Net::on(5, path);
+            let mut net = PingNetwork::on(5, path);
             for other in [A + B - node, HUB] {
                 net.shape([node, other], Interface::Primary, |link| {
                     link.blocked = Protocol::ALL.to_vec()
@@ -190,7 +190,7 @@ fn a_long_partition_heals_within_ten_seconds() {
 #[test]
 fn a_long_partition_heals_without_the_hub() {
     for seconds in [200, 225, 250, 275] {
-        let mut net = Net::on(5, SLEEVE);
+        let mut net = PingNetwork::on(5, SLEEVE);
         net.world.power_off(HUB);
         net.block(&Protocol::ALL);
         net.world.run(seconds);
@@ -202,7 +202,7 @@ fn a_long_partition_heals_without_the_hub() {
 #[test]
 fn a_long_partition_heals_without_the_hub_although_a_host_has_restarted() {
     for seconds in [400, 425, 450, 475] {
-        let mut net = Net::on(5, SLEEVE);
+        let mut net = PingNetwork::on(5, SLEEVE);
         net.world.power_off(HUB);
         net.block(&Protocol::ALL);
         net.world.run(60);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weave_ipam::mode::InitMode;
 use weave_sim::{
-    Daemon, Echo, Interface, Launch, Link, Nat, Path, Protocol, Settings, World, name,
+    Daemon, Echo, FramePath, Interface, LaunchOptions, Link, Nat, Protocol, Settings, World, name,
 };
 use weave_types::Now;
 
@@ -13,13 +13,13 @@ pub const B: usize = 1;
 /// Public host that the others are launched with.
 pub const HUB: usize = 2;
 
-pub const BYPASS: Path = Path::Direct(Protocol::Bypass);
-pub const VXLAN: Path = Path::Direct(Protocol::Vxlan);
-pub const ESP: Path = Path::Direct(Protocol::Esp);
-pub const NAT_T: Path = Path::Direct(Protocol::NatT);
-pub const SLEEVE: Path = Path::Direct(Protocol::Udp);
-pub const TCP: Path = Path::Direct(Protocol::Tcp);
-pub const RELAY: Path = Path::Relay(HUB);
+pub const BYPASS: FramePath = FramePath::Direct(Protocol::Bypass);
+pub const VXLAN: FramePath = FramePath::Direct(Protocol::Vxlan);
+pub const ESP: FramePath = FramePath::Direct(Protocol::Esp);
+pub const NAT_T: FramePath = FramePath::Direct(Protocol::NatT);
+pub const SLEEVE: FramePath = FramePath::Direct(Protocol::Udp);
+pub const TCP: FramePath = FramePath::Direct(Protocol::Tcp);
+pub const RELAY: FramePath = FramePath::Relay(HUB);
 
 /// Time after which a ping counts as lost.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub enum Security {
     Password,
 }
 
-pub struct Net {
+pub struct PingNetwork {
     pub world: World<Daemon>,
     /// Time between pings.
     pub interval: Duration,
@@ -38,7 +38,7 @@ pub struct Net {
     pub len: usize,
 }
 
-impl Net {
+impl PingNetwork {
     /// Returns public hosts that have not been launched.
     pub fn new(seed: u64, peers: usize, security: Security) -> Self {
         let settings = Settings {
@@ -48,7 +48,7 @@ impl Net {
             conn_limit: 0,
             same_short_id: false,
         };
-        let mut world = World::with_daemons(settings, |_| Launch {
+        let mut world = World::with_daemons(settings, |_| LaunchOptions {
             range: "10.32.0.0/24".parse().unwrap(),
             init: InitMode::Seed(vec![name(0)]),
             has_password: security == Security::Password,
@@ -76,8 +76,9 @@ impl Net {
         net
     }
 
-    /// Returns three running hosts, on an underlay that has made the pair settle on this path. UDP is punched.
-    pub fn on(seed: u64, path: Path) -> Self {
+    /// Returns three running hosts, on an underlay that has made the pair settle on this path. UDP
+    /// is punched.
+    pub fn on(seed: u64, path: FramePath) -> Self {
         let mut net = Self::leading_to(seed, path);
         net.start();
         net.reach(path, 20);
@@ -85,12 +86,12 @@ impl Net {
     }
 
     /// Returns the hosts of [`Self::on`] before their launch.
-    pub fn leading_to(seed: u64, path: Path) -> Self {
+    pub fn leading_to(seed: u64, path: FramePath) -> Self {
         let mut net = match path {
             BYPASS | VXLAN => Self::new(seed, 3, Security::Open),
             ESP | TCP => Self::new(seed, 3, Security::Password),
             NAT_T | SLEEVE => Self::behind(seed, 3, [Nat::Filtering; 2]),
-            Path::Relay(_) => Self::behind(seed, 3, [Nat::PortChanging; 2]),
+            FramePath::Relay(_) => Self::behind(seed, 3, [Nat::PortChanging; 2]),
         };
 
         match path {
@@ -167,7 +168,8 @@ impl Net {
     pub fn always(&mut self, what: &str, seconds: u64, accepts: impl Fn(Option<Echo>) -> bool) {
         let sent = self.send(seconds);
 
-        // Traffic goes on while the last replies are on their way. A ping that has been answered is always judged.
+        // Traffic goes on while the last replies are on their way. A ping that has been answered is
+        // always judged.
         let later = self.send(PING_TIMEOUT.as_secs());
         let answered = later
             .iter()
@@ -185,7 +187,7 @@ impl Net {
     }
 
     /// Requires that all pings take a path in both directions.
-    pub fn hold(&mut self, path: Path, seconds: u64) {
+    pub fn hold(&mut self, path: FramePath, seconds: u64) {
         self.always(&format!("only {path:?}"), seconds, |echo| {
             echo.is_some_and(|echo| echo.paths == [path; 2])
         });
@@ -219,7 +221,7 @@ impl Net {
     }
 
     /// Pings until both directions take a path.
-    pub fn reach(&mut self, path: Path, limit: u64) {
+    pub fn reach(&mut self, path: FramePath, limit: u64) {
         self.until(&format!("{path:?}"), limit, |echo| echo.paths == [path; 2]);
     }
 
@@ -233,7 +235,8 @@ impl Net {
         [A, B].map(|from| self.world.probes(from, A + B - from, |_, _| true).bytes)
     }
 
-    /// Requires that neither host of the pair sends more than `limit` bytes a second in probes and replies for the other.
+    /// Requires that neither host of the pair sends more than `limit` bytes a second in probes and
+    /// replies for the other.
     pub fn limit_probes(&mut self, limit: u64, during: impl FnOnce(&mut Self)) {
         let start = self.world.now;
         let before = self.probe_bytes();

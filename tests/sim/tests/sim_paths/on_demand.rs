@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use weave_paths::IDLE_TIMEOUT;
-use weave_sim::{Daemon, Echo, Nat, Path, Protocol, World, name};
+use weave_sim::{Daemon, Echo, FramePath, Nat, Protocol, World, name};
 
-use super::net::{BYPASS, ESP, NAT_T, Net, Security};
+use super::net::{BYPASS, ESP, NAT_T, PingNetwork, Security};
 
 const HOSTS: usize = 16;
 /// Time after its last frame by which a pair has given up its path.
@@ -19,7 +19,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(security: Security) -> Self {
-        Self::start(Net::new(0, HOSTS, security).world, |_| true)
+        Self::start(PingNetwork::new(0, HOSTS, security).world, |_| true)
     }
 
     /// Launches the hosts, and picks the pair among the `eligible` ones.
@@ -67,7 +67,7 @@ impl Cluster {
         last.unwrap()
     }
 
-    fn reach(&mut self, path: Path) {
+    fn reach(&mut self, path: FramePath) {
         let echo = self.ping(200, Duration::from_millis(50));
         assert_eq!(echo.paths, [path; 2]);
     }
@@ -85,7 +85,7 @@ impl Cluster {
             && mesh.connection_to(name(to)).is_none()
     }
 
-    fn open_close_and_open_again(mut self, path: Path) {
+    fn open_close_and_open_again(mut self, path: FramePath) {
         assert!(self.is_idle());
         self.reach(path);
         self.world.run_for(RELEASED);
@@ -114,7 +114,8 @@ fn unencrypted_traffic_gets_connections_and_gives_the_surplus_up_when_idle() {
     assert!(idle.count() >= HOSTS / 3);
 }
 
-/// Floods, and with them the ARP requests of other pairs, get lost while the hosts disagree about the tree.
+/// Floods, and with them the ARP requests of other pairs, get lost while the hosts disagree about
+/// the tree.
 #[test]
 fn connections_for_traffic_come_and_go_without_moving_the_tree_of_floods() {
     let mut world = Cluster::new(Security::Open).world;
@@ -143,7 +144,7 @@ fn connections_for_traffic_come_and_go_without_moving_the_tree_of_floods() {
 
 #[test]
 fn a_pair_behind_nat_punches_at_its_first_packet() {
-    let mut world = Net::new(0, HOSTS, Security::Password).world;
+    let mut world = PingNetwork::new(0, HOSTS, Security::Password).world;
     let is_behind_nat = |node: usize| node >= HOSTS - 4;
     for node in (0..HOSTS).filter(|node| is_behind_nat(*node)) {
         world.underlay.add_site(Nat::Filtering, &[node]);
@@ -154,7 +155,7 @@ fn a_pair_behind_nat_punches_at_its_first_packet() {
 #[test]
 fn a_pair_that_cannot_connect_is_relayed_without_loss() {
     for security in [Security::Open, Security::Password] {
-        let mut world = Net::new(0, HOSTS, security).world;
+        let mut world = PingNetwork::new(0, HOSTS, security).world;
         let is_behind_nat = |node: usize| node >= HOSTS - 2;
         for node in (0..HOSTS).filter(|node| is_behind_nat(*node)) {
             world.underlay.add_site(Nat::PortChanging, &[node]);
@@ -163,7 +164,7 @@ fn a_pair_that_cannot_connect_is_relayed_without_loss() {
         let mut cluster = Cluster::start(world, is_behind_nat);
         let echo = cluster.ping(RELEASED.as_secs() as u32, Duration::from_secs(1));
         assert!(
-            matches!(echo.paths, [Path::Relay(_), Path::Relay(_)]),
+            matches!(echo.paths, [FramePath::Relay(_), FramePath::Relay(_)]),
             "{echo:?}"
         );
     }
@@ -204,7 +205,7 @@ fn a_tunnel_in_use_loses_nothing_while_a_daemon_restarts() {
         cluster.world.crash(node);
         cluster.world.launch(node, &[0]);
         let echo = cluster.ping(450, Duration::from_millis(200));
-        assert_eq!(echo.paths, [Path::Direct(Protocol::Esp); 2]);
+        assert_eq!(echo.paths, [FramePath::Direct(Protocol::Esp); 2]);
     }
 }
 

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use serde_json::json;
 use weave_membership::roster::Hex;
-use weave_mesh::core::Input;
-use weave_mesh::message::{Envelope, Message};
+use weave_mesh::core::MeshInput;
+use weave_mesh::message::{GossipEnvelope, MeshMessage};
 use weave_node::TrustRequest;
 use weave_sim::{ClientRequest, Faults, name};
 
-use super::net::{A, B, ESP, HUB, NAT_T, Net, RELAY, SLEEVE, Security, TCP};
+use super::net::{A, B, ESP, HUB, NAT_T, PingNetwork, RELAY, SLEEVE, Security, TCP};
 
 /// Returns hosts without discovery, of which the pair and the hub are running.
-fn line(seed: u64) -> Net {
-    let mut net = Net::new(seed, 4, Security::Password);
+fn line(seed: u64) -> PingNetwork {
+    let mut net = PingNetwork::new(seed, 4, Security::Password);
     net.world.settings.discovery = false;
     for node in [HUB, A, B] {
         net.launch(node);
@@ -23,7 +23,7 @@ fn line(seed: u64) -> Net {
     net
 }
 
-fn wait_session(net: &mut Net, expected: Option<bool>) {
+fn wait_session(net: &mut PingNetwork, expected: Option<bool>) {
     net.world.run_until("the session of the pair", 60, |world| {
         let found = [world.shares_session(A, B), world.shares_session(B, A)];
         (found == [expected; 2])
@@ -34,9 +34,9 @@ fn wait_session(net: &mut Net, expected: Option<bool>) {
 }
 
 /// Passes a message to [`A`] that the hub says is from [`B`].
-fn forge(net: &mut Net, message: &weave_paths::message::Message) {
+fn forge(net: &mut PingNetwork, message: &weave_paths::message::PathMessage) {
     let text = json!(message).to_string();
-    let envelope = Envelope {
+    let envelope = GossipEnvelope {
         channel: "weave-paths".to_owned(),
         source: name(B),
         payload: text.into(),
@@ -47,18 +47,18 @@ fn forge(net: &mut Net, message: &weave_paths::message::Message) {
         .mesh()
         .connection_to(name(HUB))
         .unwrap();
-    let message = Message::Unicast {
+    let message = MeshMessage::Unicast {
         to: name(A),
         envelope,
         raw: None,
     };
-    net.world.input(A, Input::Received { conn, message });
+    net.world.input(A, MeshInput::Received { conn, message });
 }
 
 #[test]
 fn keys_are_renewed_on_every_transport_without_loss() {
     for path in [ESP, NAT_T, SLEEVE, TCP, RELAY] {
-        let mut net = Net::leading_to(0, path);
+        let mut net = PingNetwork::leading_to(0, path);
         for node in [A, B, HUB] {
             net.world.nodes[node].rekey_after = Duration::from_secs(40);
         }
@@ -80,7 +80,7 @@ fn keys_are_renewed_on_every_transport_without_loss() {
 #[test]
 fn the_key_of_a_replaced_session_is_dropped() {
     for flushed in [A, B] {
-        let mut net = Net::on(0, ESP);
+        let mut net = PingNetwork::on(0, ESP);
         let old = [net.world.sessions(A, B), net.world.sessions(B, A)];
 
         net.world.flush_tunnels(flushed);
@@ -134,7 +134,7 @@ fn hosts_without_discovery_send_each_other_no_probes() {
 
 #[test]
 fn traffic_opens_a_path_beyond_the_connection_limit() {
-    let mut net = Net::leading_to(0, NAT_T);
+    let mut net = PingNetwork::leading_to(0, NAT_T);
     net.launch(HUB);
     net.world.settings.conn_limit = 1;
     net.launch(A);
@@ -189,7 +189,7 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
             let flight = json!({"attempt": Hex([attempt; 8]), "kind": "proof", "records": ""});
             forge(
                 &mut net,
-                &weave_paths::message::Message::Flight(serde_json::from_value(flight).unwrap()),
+                &weave_paths::message::PathMessage::Flight(serde_json::from_value(flight).unwrap()),
             );
             net.world.run_for(Duration::from_millis(10));
             answered += u8::from(net.world.nodes[A].sent > before);
@@ -205,7 +205,7 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
 #[test]
 fn a_member_cannot_aim_many_probes_at_an_address() {
     let victim = IpAddr::from([203, 0, 113, 9]);
-    let mut net = Net::on(0, RELAY);
+    let mut net = PingNetwork::on(0, RELAY);
 
     for round in 0..100 {
         let mut addresses = vec!["127.0.0.1:53".to_owned()];

@@ -1,6 +1,7 @@
 //! Pods that keep trying what their policies forbid, for as long as a test runs.
 //!
-//! They are in the namespace `guarded`. Only `jailed` may connect to `vault`, and `jailed` may connect to nothing else.
+//! They are in the namespace `guarded`. Only `jailed` may connect to `vault`, and `jailed` may
+//! connect to nothing else.
 
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -94,7 +95,8 @@ impl Sentinels {
         })
     }
 
-    /// Checks that the pod with egress rules reaches the pod that they allow, also through its Service.
+    /// Checks that the pod with egress rules reaches the pod that they allow, also through its
+    /// Service.
     pub fn check_allowed(&self) -> Result<()> {
         for to in [self.vault.address(), self.vault_service] {
             ensure!(reach(&self.jailed.netns, to, &self.vault)? == self.jailed.ip);
@@ -171,9 +173,9 @@ fn probe(client: &Pod, targets: &[SocketAddr], is_stopped: &AtomicBool) -> Resul
         icmp.set_nonblocking(true)?;
 
         while !is_stopped.load(Ordering::Relaxed) {
-            let attempts: Vec<Attempt> = targets
+            let attempts: Vec<ProbeAttempt> = targets
                 .iter()
-                .map(|to| Attempt::start(*to, &icmp))
+                .map(|to| ProbeAttempt::start(*to, &icmp))
                 .collect::<Result<_>>()?;
             thread::sleep(ROUND);
 
@@ -195,14 +197,15 @@ fn probe(client: &Pod, targets: &[SocketAddr], is_stopped: &AtomicBool) -> Resul
 }
 
 /// New TCP connection and UDP flow to one target.
-struct Attempt {
+struct ProbeAttempt {
     to: SocketAddr,
     tcp: Socket,
     udp: UdpSocket,
 }
 
-impl Attempt {
-    /// Sends the first packets, and a ping. An error means that a packet was refused, which is expected, so it is ignored.
+impl ProbeAttempt {
+    /// Sends the first packets, and a ping. An error means that a packet was refused, which is
+    /// expected, so it is ignored.
     fn start(to: SocketAddr, icmp: &Socket) -> Result<Self> {
         let tcp = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?;
         let udp = UdpSocket::bind("0.0.0.0:0")?;

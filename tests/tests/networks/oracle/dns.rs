@@ -54,7 +54,8 @@ fn addresses_in(response: &[u8]) -> Option<Vec<Ipv4Addr>> {
     Some(addresses)
 }
 
-/// Asks the resolver of this thread's container for all names at once. A query's ID is the index of its name.
+/// Asks the resolver of this thread's container for all names at once. A query's ID is the index of
+/// its name.
 pub fn ask(names: &[String]) -> Result<UdpSocket> {
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     for (index, name) in names.iter().enumerate() {

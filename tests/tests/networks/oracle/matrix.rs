@@ -1,4 +1,5 @@
-//! Measures who resolves which name and who reaches whom, in terms that do not depend on addresses or hosts.
+//! Measures who resolves which name and who reaches whom, in terms that do not depend on addresses
+//! or hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -19,12 +20,13 @@ use super::scenario::Scenario;
 
 /// Port of the server outside the cluster.
 pub const OUTSIDE_PORT: u16 = 80;
-/// Each container listens on a port of its own from here on, so an address that two of them have confuses nothing.
+/// Each container listens on a port of its own from here on, so an address that two of them have
+/// confuses nothing.
 const FIRST_PORT: u16 = 20_000;
 
 /// Something that a container has observed.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub struct Fact {
+pub struct ObservedFact {
     pub text: String,
     /// It concerns a network that the container is not on.
     pub crosses_networks: bool,
@@ -40,7 +42,7 @@ pub struct NameAnswer {
     pub is_of_other_project: bool,
 }
 
-struct Container {
+struct ProbedContainer {
     /// Project, service and number of the replica, counted over all hosts.
     name: String,
     project: String,
@@ -53,7 +55,7 @@ struct Container {
     own: OwnAddress,
 }
 
-impl Container {
+impl ProbedContainer {
     /// Reads an element of the output of `docker inspect`.
     fn new(engine: &Engine<'_>, details: &Value, earlier: &[Self]) -> Result<Self> {
         let labels = &details["Config"]["Labels"];
@@ -106,8 +108,8 @@ impl Container {
         self.networks.values().any(|own| own == network)
     }
 
-    fn observes(&self, what: &str) -> Fact {
-        Fact {
+    fn observes(&self, what: &str) -> ObservedFact {
+        ObservedFact {
             text: format!("{} {what}", self.name),
             crosses_networks: false,
             answer: None,
@@ -115,20 +117,20 @@ impl Container {
     }
 
     /// Returns a fact about one address of `other`.
-    fn observes_at(&self, what: &str, other: &Self, address: Ipv4Addr) -> Fact {
+    fn observes_at(&self, what: &str, other: &Self, address: Ipv4Addr) -> ObservedFact {
         let network = other
             .networks
             .get(&address)
             .map_or("an unlisted address", String::as_str);
-        Fact {
+        ObservedFact {
             text: format!("{} {what} {} on {network}", self.name, other.name),
             crosses_networks: !self.is_on(network),
             answer: None,
         }
     }
 
-    /// Returns the addresses of `other` to try. An unlisted one has no counterpart on bridges, so it matters only if
-    /// the two must not reach each other at all.
+    /// Returns the addresses of `other` to try. An unlisted one has no counterpart on bridges, so
+    /// it matters only if the two must not reach each other at all.
     fn targets_at(&self, other: &Self) -> Vec<Ipv4Addr> {
         if other.networks.values().any(|network| self.is_on(network)) {
             other.networks.keys().copied().collect()
@@ -140,7 +142,7 @@ impl Container {
 
 /// The running containers of some engines.
 pub struct Deployment {
-    containers: Vec<Container>,
+    containers: Vec<ProbedContainer>,
     outside: Ipv4Addr,
     outside_netns: String,
 }
@@ -155,7 +157,7 @@ impl Deployment {
                 let script = "docker ps --format '{{.Names}}' | sort | xargs -r docker container inspect --format '{{json .}}'";
                 for line in engine.sh(script)?.lines() {
                     let details: Value = serde_json::from_str(line)?;
-                    let container = Container::new(engine, &details, &containers)?;
+                    let container = ProbedContainer::new(engine, &details, &containers)?;
                     containers.push(container);
                 }
             }
@@ -174,7 +176,7 @@ impl Deployment {
     }
 
     /// Returns all that the containers of a scenario resolve and reach within `window`.
-    pub fn measure(&self, scenario: &Scenario, window: Duration) -> Result<BTreeSet<Fact>> {
+    pub fn measure(&self, scenario: &Scenario, window: Duration) -> Result<BTreeSet<ObservedFact>> {
         let mut members: Vec<_> = self.containers.iter().collect();
         members.retain(|member| {
             scenario
@@ -202,11 +204,11 @@ impl Deployment {
     /// Sends all probes of a container at once, from its network namespace.
     fn probe(
         &self,
-        client: &Container,
-        members: &[&Container],
+        client: &ProbedContainer,
+        members: &[&ProbedContainer],
         names: &[String],
         window: Duration,
-    ) -> Result<Vec<Fact>> {
+    ) -> Result<Vec<ObservedFact>> {
         let resolver = dns::ask(names)?;
         let exit = connect(self.outside, OUTSIDE_PORT)?;
         let mut attempts = Vec::new();
@@ -275,14 +277,19 @@ impl Deployment {
         Ok(facts)
     }
 
-    fn describe_answer(&self, client: &Container, name: &str, address: Ipv4Addr) -> Fact {
+    fn describe_answer(
+        &self,
+        client: &ProbedContainer,
+        name: &str,
+        address: Ipv4Addr,
+    ) -> ObservedFact {
         let what = format!("resolves {name} to");
         match self
             .containers
             .iter()
             .find(|other| other.networks.contains_key(&address))
         {
-            Some(owner) => Fact {
+            Some(owner) => ObservedFact {
                 answer: Some(NameAnswer {
                     lookup: format!("{} {name}", client.name),
                     is_of_other_project: owner.project != client.project,

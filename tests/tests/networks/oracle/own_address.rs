@@ -20,7 +20,8 @@ pub struct OwnAddress {
 }
 
 impl OwnAddress {
-    /// `details` is from `docker inspect`, and `interfaces` from `ip -brief address` in the container.
+    /// `details` is from `docker inspect`, and `interfaces` from `ip -brief address` in the
+    /// container.
     pub fn read(engine: &Engine<'_>, details: &Value, interfaces: &str) -> Result<Self> {
         let hosts = fs::read_to_string(details["HostsPath"].as_str().context("no hosts file")?)?;
         let name = details["Config"]["Hostname"]
@@ -53,8 +54,8 @@ impl OwnAddress {
         Ok(found)
     }
 
-    /// Listens on the host name, connects to the published port from `client_netns`, and returns the address that the server
-    /// sees. Must be called in the container's network namespace.
+    /// Listens on the host name, connects to the published port from `client_netns`, and returns
+    /// the address that the server sees. Must be called in the container's network namespace.
     pub fn visit(&self, client_netns: &str, limit: Duration) -> Result<Option<IpAddr>> {
         let Some(published) = self.published else {
             return Ok(None);

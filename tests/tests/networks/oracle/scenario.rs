@@ -29,11 +29,11 @@ pub struct Scenario {
     pub seed: u64,
     /// Name of the external network.
     pub external: String,
-    pub projects: Vec<Project>,
+    pub projects: Vec<GeneratedProject>,
 }
 
 /// Compose project.
-pub struct Project {
+pub struct GeneratedProject {
     pub name: String,
     external: String,
     internal: BTreeSet<&'static str>,
@@ -41,10 +41,10 @@ pub struct Project {
     subnet: Option<String>,
     /// Whether the networks are defined in an override file.
     has_override: bool,
-    services: Vec<Service>,
+    services: Vec<GeneratedService>,
 }
 
-struct Service {
+struct GeneratedService {
     name: &'static str,
     /// Keys of its networks, each with its alias there.
     networks: BTreeMap<&'static str, Option<&'static str>>,
@@ -70,7 +70,8 @@ impl Scenario {
     /// Returns the same projects whenever the seed is the same.
     pub fn generate(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        // Docker's resolver prefers networks by name. One of these sorts before the projects' own, and one after.
+        // Docker's resolver prefers networks by name. One of these sorts before the projects' own,
+        // and one after.
         let external = format!("{PREFIX}{seed}-{}", pick(&mut random, &["edge", "zone"]));
 
         let mut projects = Vec::new();
@@ -79,7 +80,7 @@ impl Scenario {
             let subnet = random
                 .chance(70)
                 .then(|| format!("172.16.{}", seed % 128 * 2 + index));
-            projects.push(Project::generate(
+            projects.push(GeneratedProject::generate(
                 &mut random,
                 format!("{PREFIX}{seed}-{name}"),
                 &external,
@@ -111,7 +112,8 @@ impl Scenario {
                 for key in service.networks.keys() {
                     names.insert(format!("{}.{}", service.name, project.network_name(key)));
                 }
-                // Compose numbers the replicas on each host from 1, so spreading them changes their names.
+                // Compose numbers the replicas on each host from 1, so spreading them changes their
+                // names.
                 if service.replicas_on(service.hosts[0]) == service.hosts.len() {
                     names.insert(format!(
                         "{}-{}-{}",
@@ -127,7 +129,7 @@ impl Scenario {
     }
 }
 
-impl Project {
+impl GeneratedProject {
     fn generate(random: &mut Random, name: String, external: &str, subnet: Option<String>) -> Self {
         let mut internal = BTreeSet::new();
         for (key, percent) in [("back", 60), ("front", 15)] {
@@ -143,7 +145,7 @@ impl Project {
 
         let mut services = Vec::new();
         for name in names {
-            let mut service = Service::generate(random, name, &services);
+            let mut service = GeneratedService::generate(random, name, &services);
             if service.hosts.len() == 1 && service.networks.contains_key(FIXED) && random.chance(70)
             {
                 service.address = subnet
@@ -151,7 +153,8 @@ impl Project {
                     .map(|subnet| format!("{subnet}.{}", 10 + services.len()));
             }
 
-            // With several networks, Docker itself may publish at another address than that of the host name.
+            // With several networks, Docker itself may publish at another address than that of the
+            // host name.
             service.publishes = service.networks.len() == 1
                 && service.networks.keys().all(|key| !internal.contains(key));
             services.push(service);
@@ -175,7 +178,7 @@ impl Project {
         }
     }
 
-    fn services_on(&self, host: usize) -> impl Iterator<Item = &Service> {
+    fn services_on(&self, host: usize) -> impl Iterator<Item = &GeneratedService> {
         self.services
             .iter()
             .filter(move |service| service.hosts.contains(&host))
@@ -215,7 +218,7 @@ impl Project {
     /// Returns the names and texts of the Compose files.
     pub fn files(&self) -> Vec<(&'static str, String)> {
         let mut services = "services:\n".to_owned();
-        services.extend(self.services.iter().map(Service::to_string));
+        services.extend(self.services.iter().map(GeneratedService::to_string));
 
         let mut networks = "networks:\n".to_owned();
         for key in NETWORKS {
@@ -243,7 +246,7 @@ impl Project {
     }
 }
 
-impl Service {
+impl GeneratedService {
     fn generate(random: &mut Random, name: &'static str, earlier: &[Self]) -> Self {
         let mut networks = BTreeMap::new();
         for _ in 0..=random.below(3) {
@@ -257,7 +260,8 @@ impl Service {
             hosts.push(index_below(random, HOSTS));
         }
 
-        // Docker resolves a link to several replicas to an arbitrary one of them, which cannot be compared.
+        // Docker resolves a link to several replicas to an arbitrary one of them, which cannot be
+        // compared.
         let target = earlier.iter().find(|other| other.hosts.len() == 1);
         let link = if random.chance(40) {
             target.map(|other| other.name)
@@ -298,7 +302,7 @@ impl fmt::Display for Scenario {
     }
 }
 
-impl fmt::Display for Service {
+impl fmt::Display for GeneratedService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "  {}:", self.name)?;
         writeln!(f, "    image: box")?;

@@ -12,7 +12,7 @@ use weave_tests::name_server::{query, tcp_query};
 use weave_tests::process::{LIMIT, wait_for};
 
 use super::DOCKER_DNS;
-use crate::policy::outside::{OTHER, Site, check_closed, plan, reach};
+use crate::policy::outside::{EgressFixture, OTHER, check_closed, plan, reach};
 
 /// Number of connections of a flood, and of queries on each.
 const FLOOD_SIZE: usize = 32;
@@ -21,13 +21,13 @@ const ANSWER_SIZE: usize = 4000;
 
 /// Queries for listed names with large answers.
 #[derive(Default)]
-struct Flood {
+struct QueryFlood {
     queries: AtomicUsize,
     bytes_received: AtomicUsize,
     is_stopped: AtomicBool,
 }
 
-impl Flood {
+impl QueryFlood {
     /// Keeps one connection busy, from the namespace of this thread.
     fn run(&self) {
         while !self.is_stopped.load(Ordering::Relaxed) {
@@ -85,12 +85,13 @@ fn look_up(container: &str, name: &str) -> Result<()> {
 }
 
 /// Checks that a lookup of `container` does not have to wait for the queries of a running flood.
-fn check_not_starved(container: &str, flood: &Flood) -> Result<()> {
+fn check_not_starved(container: &str, flood: &QueryFlood) -> Result<()> {
     wait_for("answers to the flood", LIMIT, || {
         Ok((flood.answered() > 10).then_some(()))
     })?;
 
-    // Hundreds of queries of the flood are waiting at any time. The fastest lookup is the least disturbed by others.
+    // Hundreds of queries of the flood are waiting at any time. The fastest lookup is the least
+    // disturbed by others.
     let mut overtaken_by = Vec::new();
     for _ in 0..3 {
         let before = flood.answered();
@@ -109,14 +110,14 @@ fn check_not_starved(container: &str, flood: &Flood) -> Result<()> {
 #[ignore = "needs root"]
 fn a_flood_of_lookups_does_not_starve_another_sandbox() {
     plan(1).test("pol-flood", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let options = "--net=weave --cap-drop=ALL --label=weave.egress=*.example.com:443";
         let (quiet, noisy) = (site.run("quiet", options)?, site.run("noisy", options)?);
         for sandbox in [&quiet, &noisy] {
             look_up(&sandbox.netns, "before.example.com")?;
         }
 
-        let flood = Flood::default();
+        let flood = QueryFlood::default();
 
         // Threads inherit their namespace.
         netns::inside(&noisy.netns, || {
@@ -136,7 +137,7 @@ fn a_flood_of_lookups_does_not_starve_another_sandbox() {
 #[ignore = "needs root"]
 fn containers_and_networks_start_while_the_daemon_has_a_twentieth_of_a_core() {
     plan(1).test("pol-slow", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let _throttle = site.engine.host().throttle_daemon(5)?;
         let other = format!("{OTHER}:443");
 

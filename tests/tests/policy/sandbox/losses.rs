@@ -1,4 +1,5 @@
-//! Taking something away gives a sandbox no access: not its networks, not the daemon, and not its own life.
+//! Taking something away gives a sandbox no access: not its networks, not the daemon, and not its
+//! own life.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpStream, UdpSocket};
@@ -13,7 +14,7 @@ use weave_tests::policy::{apply, network_policy};
 use weave_tests::process::{LIMIT, signal, wait_for};
 
 use super::ask_everywhere;
-use crate::policy::outside::{OTHER, PRIVATE, Site, check_closed, plan, reach};
+use crate::policy::outside::{EgressFixture, OTHER, PRIVATE, check_closed, plan, reach};
 
 const LABEL: &str = "--cap-drop=NET_RAW --label=weave.egress=example.org:443,*.example.com:443";
 
@@ -57,8 +58,9 @@ fn send_datagrams(container: &str, case: &str) -> Result<IpAddr> {
     })
 }
 
-/// Removes a sandbox, and starts an ordinary container with the address that it had on Docker's gateway bridge.
-fn replace(site: &Site<'_>, sandbox: &str, address: IpAddr) -> Result<String> {
+/// Removes a sandbox, and starts an ordinary container with the address that it had on Docker's
+/// gateway bridge.
+fn replace(site: &EgressFixture<'_>, sandbox: &str, address: IpAddr) -> Result<String> {
     site.engine.docker(&["rm", "--force", sandbox])?.ok()?;
     let name = format!("after-{sandbox}");
     let successor = site.run(&name, "--net=docker_gwbridge")?;
@@ -77,13 +79,14 @@ fn signal_daemon(host: &Host, number: i32) {
 #[ignore = "needs root"]
 fn queries_that_a_sandbox_leaves_behind_stay_on_the_host() {
     plan(1).test("pol-queued", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let host = site.engine.host();
         let witness = site.run("witness", "--net=weave")?;
         let start = |name| site.run(name, &format!("--net=weave --cap-drop=ALL {LABEL}"));
         let wait_sentinel = || wait_sentinels(&witness.netns, &[HOST_DNS], &site.dns);
 
-        // The daemon is still working through a connection when it learns that the sandbox has ended.
+        // The daemon is still working through a connection when it learns that the sandbox has
+        // ended.
         let sandbox = start("busy")?;
         let address = site.address_of("busy", "weave")?;
         let mut stream = connect(&sandbox.netns)?;
@@ -140,14 +143,15 @@ fn queries_that_a_sandbox_leaves_behind_stay_on_the_host() {
 #[ignore = "needs root"]
 fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
     plan(1).test("pol-losses", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let (engine, host) = (&site.engine, site.engine.host());
         site.dns.serve_engine(engine)?;
         engine.sh("docker network create side")?;
         let witness = site.run("witness", "--net=weave")?;
         let ordinary = site.run("ordinary", "--net=weave")?;
 
-        // `early` joins the bridge before it loses weave, and `late` afterwards. `kept` stays on weave.
+        // `early` joins the bridge before it loses weave, and `late` afterwards. `kept` stays on
+        // weave.
         let (mut sandboxes, mut intruders) = (Vec::new(), Vec::new());
         for name in ["early", "late", "kept"] {
             let netns = site
@@ -212,7 +216,7 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
 #[ignore = "needs root"]
 fn a_policy_outlasts_the_last_weave_network_until_the_container_is_back() {
     plan(1).test("pol-outlasts", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let engine = &site.engine;
         site.dns.serve_engine(engine)?;
         let other = format!("{OTHER}:443");
@@ -242,7 +246,7 @@ fn a_policy_outlasts_the_last_weave_network_until_the_container_is_back() {
 #[ignore = "needs root"]
 fn a_sandbox_that_is_started_again_without_weave_is_cut_off() {
     plan(1).test("pol-again", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let engine = &site.engine;
         let other = format!("{OTHER}:443");
         site.run("box", &format!("--net=weave {LABEL}"))?;
@@ -268,7 +272,7 @@ fn a_sandbox_that_is_started_again_without_weave_is_cut_off() {
 #[ignore = "needs root"]
 fn a_sandbox_that_weave_cannot_confine_is_refused_cut_off_or_stopped() {
     plan(1).test("pol-unconfined", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let engine = &site.engine;
         let other = format!("{OTHER}:443");
         let witness = site.run("witness", "")?;
@@ -341,7 +345,7 @@ fn a_sandbox_that_weave_cannot_confine_is_refused_cut_off_or_stopped() {
 #[ignore = "needs root"]
 fn an_entry_for_a_container_does_not_open_its_address_outside() {
     plan(1).test("pol-twin", |lab| {
-        let site = Site::start(lab)?;
+        let site = EgressFixture::start(lab)?;
         let engine = &site.engine;
         // The outside has this address too.
         let twin = format!("{PRIVATE}:80");

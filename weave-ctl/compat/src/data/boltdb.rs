@@ -1,8 +1,8 @@
-//! Reader and writer for one bucket of a BoltDB file, in which Weave Net 2 keeps its state (wire.md 10.3). All numbers
-//! are little-endian.
+//! Reader and writer for one bucket of a BoltDB file, in which Weave Net 2 keeps its state (wire.md
+//! 10.3). All numbers are little-endian.
 //!
-//! Each page is read at most once and the number of items is limited, so that a damaged file cannot cause an endless
-//! loop.
+//! Each page is read at most once and the number of items is limited, so that a damaged file cannot
+//! cause an endless loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +48,7 @@ pub(crate) fn bucket<'a>(
     name: &[u8],
 ) -> Result<BTreeMap<&'a [u8], &'a [u8]>, BoltError> {
     let (page_size, root) = newest_meta(file).ok_or(BoltError::NotBolt)?;
-    let mut reader = Reader {
+    let mut reader = PageReader {
         file,
         page_size,
         seen: BTreeSet::new(),
@@ -76,8 +76,8 @@ pub(crate) fn bucket<'a>(
     Ok(plain.map(|item| (item.key, item.value)).collect())
 }
 
-/// Returns a file with one bucket. Its pages are the two meta pages, an empty free list, the root, and one leaf that is as
-/// long as the items need.
+/// Returns a file with one bucket. Its pages are the two meta pages, an empty free list, the root,
+/// and one leaf that is as long as the items need.
 pub(crate) fn write(name: &[u8], items: &BTreeMap<&[u8], Vec<u8>>) -> Vec<u8> {
     let [free_list, root, bucket] = [2, 3, 4];
     let header = [bucket, 0].map(u64::to_le_bytes).concat();
@@ -137,20 +137,20 @@ fn write_page(id: u64, kind: u16, count: u16, content: &[u8]) -> Vec<u8> {
     page
 }
 
-struct Item<'a> {
+struct LeafItem<'a> {
     key: &'a [u8],
     value: &'a [u8],
     is_bucket: bool,
 }
 
-struct Reader<'a> {
+struct PageReader<'a> {
     file: &'a [u8],
     page_size: usize,
     seen: BTreeSet<u64>,
-    items: Vec<Item<'a>>,
+    items: Vec<LeafItem<'a>>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> PageReader<'a> {
     /// Collects the items of the leaves below page `root`.
     fn walk(&mut self, root: u64) -> Result<(), BoltError> {
         let mut todo = vec![root];
@@ -205,12 +205,12 @@ impl<'a> Reader<'a> {
 }
 
 /// Parses a leaf element. Positions count from the start of the element.
-fn item(element: &[u8]) -> Option<Item<'_>> {
+fn item(element: &[u8]) -> Option<LeafItem<'_>> {
     let key = usize_at(element, 4)?;
     let size = usize_at(element, 8)?;
     let value = key.checked_add(size)?;
 
-    Some(Item {
+    Some(LeafItem {
         key: element.get(key..value)?,
         value: element.get(value..value.checked_add(usize_at(element, 12)?)?)?,
         is_bucket: u32_at(element, 0)? & IS_BUCKET != 0,

@@ -1,22 +1,25 @@
-//! Rollback to Weave Net 2: writes its state file from the store (wire.md 10.3). The file left over from the migration is out of date. With it, Weave Net would reuse addresses, and crash as soon as it learns that it has less address space.
+//! Rollback to Weave Net 2: writes its state file from the store (wire.md 10.3). The file left over
+//! from the migration is out of date. With it, Weave Net would reuse addresses, and crash as soon
+//! as it learns that it has less address space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use weave_cni::interface_id::InterfaceId;
-use weave_ipam::allocator::Persisted;
+use weave_ipam::allocator::PersistedIpam;
 use weave_ipam::message::encode_ring;
 use weave_linux::{Netlink, migration};
-use weave_mesh::gob::{Fields, Type, encode, put_bytes, put_uint};
+use weave_mesh::gob::{GobType, StructEncoder, encode, put_bytes, put_uint};
 use weave_node::policy::OBJECT_PREFIX;
-use weave_store::{Store, Stored, attached_key};
+use weave_store::{Store, StoredState, attached_key};
 use weave_types::address::Cidr;
 use weave_types::file::replace_private;
 
 use super::{BUCKET, FILE_NAMES, MAJOR, boltdb, fingerprint, names};
 
-/// Flag with the fingerprint of the file that was written for Weave Net; empty once weave has run again.
+/// Flag with the fingerprint of the file that was written for Weave Net; empty once weave has run
+/// again.
 pub const RETURNED: &str = "returned";
 /// Flag with the place to which that file was copied.
 const RETURNED_TO: &str = "returned-to";
@@ -24,15 +27,21 @@ const RETURNED_TO: &str = "returned-to";
 /// Flag that Weave Net sets on every Kubernetes node. It is imported with the file.
 const RECLAIM_FLAG: &str = "peer-reclaim";
 
-const CIDR: Type = Type::Struct("CIDR", &[("Addr", Type::Uint), ("PrefixLen", Type::Int)]);
-const OWNER: Type = Type::Struct(
+const CIDR: GobType = GobType::Struct(
+    "CIDR",
+    &[("Addr", GobType::Uint), ("PrefixLen", GobType::Int)],
+);
+const OWNER: GobType = GobType::Struct(
     "ownedData",
-    &[("IsContainer", Type::Bool), ("Cidrs", Type::Slice(&CIDR))],
+    &[
+        ("IsContainer", GobType::Bool),
+        ("Cidrs", GobType::Slice(&CIDR)),
+    ],
 );
 
 /// Evidence that weave has run on this host before, apart from its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum History {
+pub enum HostHistory {
     Fresh,
     /// An empty store then means that data was lost.
     HasRun,
@@ -40,21 +49,22 @@ pub enum History {
 
 /// State file for Weave Net in the data directory.
 #[derive(Debug)]
-pub struct Export {
+pub struct ExportedStateFile {
     /// Path of the file.
     pub path: PathBuf,
-    /// Place to which it has been copied, or an empty text. Weave Net may have changed that copy since.
+    /// Place to which it has been copied, or an empty text. Weave Net may have changed that copy
+    /// since.
     pub copied_to: String,
     store: Store,
 }
 
-impl Export {
-    /// Writes the file, unless that was done after the last run of weave: Weave Net may then have a newer state. Returns
-    /// `None` if weave has no state on this host.
+impl ExportedStateFile {
+    /// Writes the file, unless that was done after the last run of weave: Weave Net may then have a
+    /// newer state. Returns `None` if weave has no state on this host.
     ///
     /// # Errors
     /// If the state is lost, or the file cannot be written.
-    pub fn write(data_dir: &Path, history: History) -> anyhow::Result<Option<Self>> {
+    pub fn write(data_dir: &Path, history: HostHistory) -> anyhow::Result<Option<Self>> {
         const LOST: &str = "this host's data is lost, so Weave Net cannot be told which addresses are in use. \
                             Launch weave-ctl, wait until 'weave-ctl status ipam' lists the hosts, and try again";
 
@@ -67,7 +77,7 @@ impl Export {
             .unwrap_or_default();
 
         let (Some(store), Some(identity)) = (store, &stored.identity) else {
-            ensure!(history == History::Fresh, LOST);
+            ensure!(history == HostHistory::Fresh, LOST);
             return Ok(None);
         };
         ensure!(
@@ -111,7 +121,8 @@ impl Export {
     }
 }
 
-/// Returns whether weave has taken over this Kubernetes node from Weave Net, and so has Weave Net's peer name.
+/// Returns whether weave has taken over this Kubernetes node from Weave Net, and so has Weave Net's
+/// peer name.
 ///
 /// # Errors
 /// If the store cannot be read.
@@ -120,13 +131,14 @@ pub fn is_inherited_node(data_dir: &Path) -> anyhow::Result<bool> {
     Ok(store.load()?.flags.contains_key(RECLAIM_FLAG))
 }
 
-/// Returns the ID under which Weave Net knows an owner. Its CNI plugin releases addresses by the container's ID.
+/// Returns the ID under which Weave Net knows an owner. Its CNI plugin releases addresses by the
+/// container's ID.
 fn id_in_weave_net(owner: &str) -> String {
     InterfaceId::from_owner(owner).map_or_else(|| owner.to_owned(), |id| id.container)
 }
 
 /// Returns the addresses by the IDs of Weave Net, each with whether Docker's events apply to it.
-fn owners(ipam: Option<&Persisted>) -> BTreeMap<String, (bool, Vec<Cidr>)> {
+fn owners(ipam: Option<&PersistedIpam>) -> BTreeMap<String, (bool, Vec<Cidr>)> {
     let mut owners = BTreeMap::<_, (bool, Vec<_>)>::new();
     for record in ipam.iter().flat_map(|ipam| ipam.owned.values()) {
         let (is_container, cidrs) = owners.entry(id_in_weave_net(&record.id)).or_default();
@@ -136,9 +148,9 @@ fn owners(ipam: Option<&Persisted>) -> BTreeMap<String, (bool, Vec<Cidr>)> {
     owners
 }
 
-pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
+pub(super) fn file_of(stored: &StoredState) -> Vec<u8> {
     let peers = stored.direct_peers.as_deref().unwrap_or_default();
-    let peers = encode(&Type::Slice(&Type::String), |out| {
+    let peers = encode(&GobType::Slice(&GobType::String), |out| {
         put_uint(out, peers.len() as u64);
         for peer in peers {
             put_bytes(out, peer.as_bytes());
@@ -147,24 +159,24 @@ pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
 
     let mut items = BTreeMap::from([(&b"version"[..], vec![MAJOR, 0]), (b"directPeers", peers)]);
     if let Some(flag) = stored.flags.get(RECLAIM_FLAG) {
-        let flag = encode(&Type::String, |out| put_bytes(out, flag.as_bytes()));
+        let flag = encode(&GobType::String, |out| put_bytes(out, flag.as_bytes()));
         items.insert(b"flag:peer-reclaim", flag);
     }
 
     if let Some(ipam) = &stored.ipam {
         let owners = owners(Some(ipam));
-        let owned = encode(&Type::Map(&Type::String, &OWNER), |out| {
+        let owned = encode(&GobType::Map(&GobType::String, &OWNER), |out| {
             put_uint(out, owners.len() as u64);
             for (id, (is_container, cidrs)) in &owners {
                 put_bytes(out, id.as_bytes());
-                Fields::new(out)
+                StructEncoder::new(out)
                     .bool(*is_container)
                     .slice(cidrs.iter(), put_cidr)
                     .end();
             }
         });
 
-        let name = encode(&Type::Uint, |out| put_uint(out, ipam.peer.as_u64()));
+        let name = encode(&GobType::Uint, |out| put_uint(out, ipam.peer.as_u64()));
         items.insert(b"peername", name);
         items.insert(b"ring", encode_ring(&ipam.ring));
         items.insert(b"ownedAddresses", owned);
@@ -174,22 +186,22 @@ pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
 }
 
 fn put_cidr(out: &mut Vec<u8>, cidr: &Cidr) {
-    Fields::new(out)
+    StructEncoder::new(out)
         .uint(cidr.addr.into())
         .int(cidr.prefix_len.into())
         .end();
 }
 
-/// Drops from the store what Weave Net has ended or changed since the rollback, or weave would restore it: interfaces,
-/// names, Kubernetes objects, and addresses of the bridge. Owners in `imported` whose addresses are unchanged get their
-/// earlier IDs again.
+/// Drops from the store what Weave Net has ended or changed since the rollback, or weave would
+/// restore it: interfaces, names, Kubernetes objects, and addresses of the bridge. Owners in
+/// `imported` whose addresses are unchanged get their earlier IDs again.
 ///
 /// # Errors
 /// If the store or the kernel fails.
 pub async fn forget_outdated(
-    stored: &mut Stored,
+    stored: &mut StoredState,
     store: &Store,
-    mut imported: Option<&mut Persisted>,
+    mut imported: Option<&mut PersistedIpam>,
     (nl, bridge): (&Netlink, &str),
 ) -> anyhow::Result<()> {
     let before = owners(stored.ipam.as_ref());
@@ -231,7 +243,8 @@ pub async fn forget_outdated(
     });
     outdated.extend(names.map(|name| format!("{}{name}", weave_node::names::PREFIX)));
 
-    // Policies and pods from before the rollback would otherwise be enforced until the API server has listed them again.
+    // Policies and pods from before the rollback would otherwise be enforced until the API server
+    // has listed them again.
     let objects = store.load_prefixed::<serde_json::Value>(OBJECT_PREFIX)?;
     outdated.extend(objects.keys().map(|name| format!("{OBJECT_PREFIX}{name}")));
     store.save_updates(&outdated.into_iter().map(|key| (key, None)).collect());

@@ -1,5 +1,6 @@
-//! Import of the state of Weave Net 2, so that a host keeps its peer name, its part of the address range and the
-//! addresses of its containers (control.md 8.1, "Migration"; docs/guides/migrating.md). [`Export`] writes it back for a rollback.
+//! Import of the state of Weave Net 2, so that a host keeps its peer name, its part of the address
+//! range and the addresses of its containers (control.md 8.1, "Migration";
+//! docs/guides/migrating.md). [`ExportedStateFile`] writes it back for a rollback.
 
 mod boltdb;
 mod export;
@@ -12,15 +13,15 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
-use weave_ipam::allocator::Persisted;
+use weave_ipam::allocator::PersistedIpam;
 use weave_ipam::message::{MessageError, decode_ring};
 use weave_ipam::owned::OwnedRecord;
 use weave_ipam::ring::RingError;
-use weave_mesh::gob::{Decoder, GobError, Value};
+use weave_mesh::gob::{Decoder, GobError, GobValue};
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 
-pub use export::{Export, History, RETURNED, forget_outdated, is_inherited_node};
+pub use export::{ExportedStateFile, HostHistory, RETURNED, forget_outdated, is_inherited_node};
 
 /// Name of the file on a Kubernetes node.
 const KUBERNETES_FILE: &str = "weave-netdata.db";
@@ -35,9 +36,9 @@ const FLAG_PREFIX: &[u8] = b"flag:";
 
 /// Content of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Legacy {
+pub struct LegacyState {
     /// Peer name, address ring and owners; `None` if the peer had no ring.
-    pub ipam: Option<Persisted>,
+    pub ipam: Option<PersistedIpam>,
     /// Direct peers as the user wrote them.
     pub direct_peers: Vec<String>,
     pub flags: BTreeMap<String, String>,
@@ -49,11 +50,11 @@ pub struct Legacy {
          away and launch to do without it", .path.display())]
 pub struct LegacyError {
     path: PathBuf,
-    reason: Reason,
+    reason: ImportFailure,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Reason {
+enum ImportFailure {
     #[error(transparent)]
     Io(#[from] std::io::Error),
     /// The file is larger than [`MAX_FILE`].
@@ -85,7 +86,7 @@ enum Reason {
 }
 
 /// Parses the content of a state file.
-fn parse(file: &[u8]) -> Result<Legacy, Reason> {
+fn parse(file: &[u8]) -> Result<LegacyState, ImportFailure> {
     let mut items = boltdb::bucket(file, BUCKET)?;
     items.retain(|_, value| !value.is_empty());
     let item = |key: &str| items.get(key.as_bytes()).copied();
@@ -94,19 +95,19 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
         Some(&[MAJOR, _]) | None => {}
         Some(other) => {
             let byte = |at| other.get(at).copied().unwrap_or_default();
-            return Err(Reason::Version(byte(0), byte(1)));
+            return Err(ImportFailure::Version(byte(0), byte(1)));
         }
     }
 
-    let mut legacy = Legacy::default();
+    let mut legacy = LegacyState::default();
     if let (Some(name), Some(ring)) = (item("peername"), item("ring")) {
         let name = Decoder::new(name)
             .require("peername")?
             .as_uint("peername")?;
         let ring = decode_ring(&Decoder::new(ring).require("ring")?)?;
         ring.check()?;
-        legacy.ipam = Some(Persisted {
-            peer: PeerName::from_u64(name).ok_or(Reason::OutOfRange("peername"))?,
+        legacy.ipam = Some(PersistedIpam {
+            peer: PeerName::from_u64(name).ok_or(ImportFailure::OutOfRange("peername"))?,
             ring,
             owned: item("ownedAddresses")
                 .map(owned)
@@ -137,8 +138,9 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
     Ok(legacy)
 }
 
-/// Parses the owners of addresses. Numbers the records in file order, as the file does not contain their ages.
-fn owned(value: &[u8]) -> Result<BTreeMap<u64, OwnedRecord>, Reason> {
+/// Parses the owners of addresses. Numbers the records in file order, as the file does not contain
+/// their ages.
+fn owned(value: &[u8]) -> Result<BTreeMap<u64, OwnedRecord>, ImportFailure> {
     let value = Decoder::new(value).require("ownedAddresses")?;
     let mut records = BTreeMap::new();
     for (number, (id, data)) in (0..).zip(value.as_map("ownedAddresses")?) {
@@ -158,13 +160,13 @@ fn owned(value: &[u8]) -> Result<BTreeMap<u64, OwnedRecord>, Reason> {
     Ok(records)
 }
 
-fn cidr(value: &Value<'_>) -> Result<Cidr, Reason> {
+fn cidr(value: &GobValue<'_>) -> Result<Cidr, ImportFailure> {
     let prefix_len = u8::try_from(value.int("PrefixLen")?)
         .ok()
         .filter(|len| *len <= 32);
     Ok(Cidr {
-        addr: u32::try_from(value.uint("Addr")?).map_err(|_| Reason::OutOfRange("Addr"))?,
-        prefix_len: prefix_len.ok_or(Reason::OutOfRange("PrefixLen"))?,
+        addr: u32::try_from(value.uint("Addr")?).map_err(|_| ImportFailure::OutOfRange("Addr"))?,
+        prefix_len: prefix_len.ok_or(ImportFailure::OutOfRange("PrefixLen"))?,
     })
 }
 
@@ -174,11 +176,16 @@ pub fn has_data(data_dir: &Path) -> bool {
     FILE_NAMES.iter().any(|name| data_dir.join(name).exists())
 }
 
-/// Reads the state file in the data directory, if there is one. `ours` is the peer name of this host.
+/// Reads the state file in the data directory, if there is one. `ours` is the peer name of this
+/// host.
 ///
 /// # Errors
-/// Fails if the file exists but cannot be used: starting without it would allocate addresses that are in use.
-pub fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, Legacy)>, LegacyError> {
+/// Fails if the file exists but cannot be used: starting without it would allocate addresses that
+/// are in use.
+pub fn find(
+    data_dir: &Path,
+    ours: PeerName,
+) -> Result<Option<(PathBuf, LegacyState)>, LegacyError> {
     for name in FILE_NAMES {
         if name == KUBERNETES_FILE && placeholder::is_installed(data_dir) {
             continue;
@@ -187,7 +194,7 @@ pub fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, Legacy)>
         let path = data_dir.join(name);
         match read(&path).and_then(|legacy| legacy.check_owner(ours)) {
             Ok(legacy) => return Ok(Some((path, legacy))),
-            Err(Reason::Io(error)) if error.kind() == ErrorKind::NotFound => {}
+            Err(ImportFailure::Io(error)) if error.kind() == ErrorKind::NotFound => {}
             Err(reason) => return Err(LegacyError { path, reason }),
         }
     }
@@ -199,7 +206,7 @@ pub fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, Legacy)>
 ///
 /// # Errors
 /// If it is missing or invalid.
-pub fn load(path: &Path) -> Result<Legacy, LegacyError> {
+pub fn load(path: &Path) -> Result<LegacyState, LegacyError> {
     read(path).map_err(|reason| LegacyError {
         path: path.to_owned(),
         reason,
@@ -241,26 +248,26 @@ pub fn fingerprint(data_dir: &Path) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn read(path: &Path) -> Result<Legacy, Reason> {
+fn read(path: &Path) -> Result<LegacyState, ImportFailure> {
     parse(&bytes(path)?)
 }
 
-fn bytes(path: &Path) -> Result<Vec<u8>, Reason> {
+fn bytes(path: &Path) -> Result<Vec<u8>, ImportFailure> {
     let mut bytes = Vec::new();
     File::open(path)?
         .take(MAX_FILE + 1)
         .read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_FILE {
-        return Err(Reason::TooLarge);
+        return Err(ImportFailure::TooLarge);
     }
 
     Ok(bytes)
 }
 
-impl Legacy {
-    fn check_owner(self, ours: PeerName) -> Result<Self, Reason> {
+impl LegacyState {
+    fn check_owner(self, ours: PeerName) -> Result<Self, ImportFailure> {
         match self.ipam.as_ref().map(|ipam| ipam.peer) {
-            Some(theirs) if theirs != ours => Err(Reason::OtherPeer { theirs, ours }),
+            Some(theirs) if theirs != ours => Err(ImportFailure::OtherPeer { theirs, ours }),
             _ => Ok(self),
         }
     }

@@ -1,5 +1,5 @@
-//! Import of the WeaveDNS names of Weave Net 2. They exist in memory only, so they are read from a report
-//! (docs/guides/migrating.md).
+//! Import of the WeaveDNS names of Weave Net 2. They exist in memory only, so they are read from a
+//! report (docs/guides/migrating.md).
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -17,7 +17,7 @@ pub const FILE_NAME: &str = "weave-report.json";
 
 /// DNS name with its address and container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Registered {
+pub struct RegisteredName {
     /// Container ID, or the placeholder that the user gave.
     pub container: String,
     pub addr: Address,
@@ -26,13 +26,13 @@ pub struct Registered {
 }
 
 #[derive(Deserialize)]
-struct Report {
+struct LegacyReport {
     #[serde(rename = "DNS")]
-    dns: Option<Dns>,
+    dns: Option<LegacyDnsReport>,
 }
 
 #[derive(Deserialize)]
-struct Dns {
+struct LegacyDnsReport {
     #[serde(rename = "Entries")]
     entries: Option<Vec<DnsEntry>>,
 }
@@ -41,7 +41,7 @@ struct Dns {
 ///
 /// # Errors
 /// Fails if the file cannot be read or is not a report.
-pub fn find(data_dir: &Path, ours: PeerName) -> io::Result<Option<Vec<Registered>>> {
+pub fn find(data_dir: &Path, ours: PeerName) -> io::Result<Option<Vec<RegisteredName>>> {
     let file = match File::open(data_dir.join(FILE_NAME)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         file => file?,
@@ -49,7 +49,7 @@ pub fn find(data_dir: &Path, ours: PeerName) -> io::Result<Option<Vec<Registered
 
     let mut text = Vec::new();
     file.take(MAX_FILE).read_to_end(&mut text)?;
-    let report: Report = serde_json::from_slice(&text)?;
+    let report: LegacyReport = serde_json::from_slice(&text)?;
 
     let entries = report.dns.and_then(|dns| dns.entries).unwrap_or_default();
     let names = entries
@@ -57,7 +57,7 @@ pub fn find(data_dir: &Path, ours: PeerName) -> io::Result<Option<Vec<Registered
         .filter(|entry| entry.tombstone == 0 && entry.origin.parse() == Ok(ours))
         .filter_map(|entry| {
             let addr: std::net::Ipv4Addr = entry.address.parse().ok()?;
-            Some(Registered {
+            Some(RegisteredName {
                 container: entry.container_id,
                 addr: addr.into(),
                 hostname: entry.hostname,

@@ -1,8 +1,9 @@
 //! Weave Net's state file on a Kubernetes node while weave runs there (control.md 5.6).
 //!
-//! One `kubectl rollout undo` starts Weave Net on every node. With its old file it would give out the addresses of newer
-//! pods again, and without a file those of all pods. So weave replaces the file by a placeholder in a format that Weave Net
-//! refuses before it changes anything. Only [`super::Export`] makes the file usable again.
+//! One `kubectl rollout undo` starts Weave Net on every node. With its old file it would give out
+//! the addresses of newer pods again, and without a file those of all pods. So weave replaces the
+//! file by a placeholder in a format that Weave Net refuses before it changes anything. Only
+//! [`super::Export`] makes the file usable again.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -26,7 +27,8 @@ fn content() -> Vec<u8> {
     boltdb::write(BUCKET, &items)
 }
 
-/// Replaces the state file by the placeholder, or creates that. The caller must have saved what it needs of the file.
+/// Replaces the state file by the placeholder, or creates that. The caller must have saved what it
+/// needs of the file.
 ///
 /// # Errors
 /// If the file cannot be written; the old one then remains.

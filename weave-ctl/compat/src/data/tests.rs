@@ -1,5 +1,5 @@
-//! Import of a file that Weave Net 2.8.1 has written, with two seeds, three containers, an anonymous address and an
-//! exposed one.
+//! Import of a file that Weave Net 2.8.1 has written, with two seeds, three containers, an
+//! anonymous address and an exposed one.
 
 use std::net::Ipv4Addr;
 
@@ -11,7 +11,7 @@ fn name(text: &str) -> PeerName {
     text.parse().unwrap()
 }
 
-fn records(legacy: &Legacy) -> Vec<(String, bool, Vec<String>)> {
+fn records(legacy: &LegacyState) -> Vec<(String, bool, Vec<String>)> {
     let owned = &legacy.ipam.as_ref().unwrap().owned;
     let mut records: Vec<_> = owned
         .values()
@@ -122,7 +122,7 @@ fn an_inconsistent_ring_is_refused() {
     for at in places {
         bytes[at + 2] = 0x10;
     }
-    assert!(matches!(parse(&bytes), Err(Reason::Ring(_))));
+    assert!(matches!(parse(&bytes), Err(ImportFailure::Ring(_))));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_written_file_has_the_same_content() {
             ipam.owned.insert(100 + u64::from(n), record);
         }
 
-        let written = export::file_of(&weave_store::Stored {
+        let written = export::file_of(&weave_store::StoredState {
             ipam: legacy.ipam.clone(),
             direct_peers: Some(legacy.direct_peers.clone()),
             flags: legacy.flags.clone(),
@@ -176,7 +176,7 @@ fn the_placeholder_is_no_state_for_weave_or_weave_net() {
 
     placeholder::install(dir.path()).unwrap();
     assert!(placeholder::is_installed(dir.path()));
-    assert!(matches!(read(&path), Err(Reason::Version(3, 0))));
+    assert!(matches!(read(&path), Err(ImportFailure::Version(3, 0))));
     assert!(
         find(dir.path(), name("7a:00:00:00:00:01"))
             .unwrap()

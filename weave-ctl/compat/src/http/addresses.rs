@@ -11,11 +11,11 @@ use weave_cni::interface_id::InterfaceId;
 use weave_http::reply;
 use weave_ipam::operations::ClaimOptions;
 use weave_node::RequestError;
-use weave_node_handle::Allocation;
+use weave_node_handle::AllocateOptions;
 use weave_types::address::Cidr;
 use weave_types::usable;
 
-use super::Control;
+use super::ControlRouteState;
 use super::params::Params;
 use super::{RouteResult, bad_request, parse_ip};
 
@@ -24,7 +24,7 @@ type Owners = Vec<(String, Vec<Cidr>)>;
 /// Owner, address and prefix length in a path.
 type WithCidr = Path<(String, String, String)>;
 
-pub(super) fn routes() -> Router<Control> {
+pub(super) fn routes() -> Router<ControlRouteState> {
     Router::new()
         .route("/ip", get(owned))
         .route("/ip/{id}", get(lookup).post(allocate).delete(free_all))
@@ -39,7 +39,7 @@ pub(super) fn routes() -> Router<Control> {
 }
 
 async fn allocate(
-    State(control): State<Control>,
+    State(control): State<ControlRouteState>,
     Path(id): Path<String>,
     params: Params,
 ) -> RouteResult {
@@ -47,7 +47,7 @@ async fn allocate(
 }
 
 async fn allocate_in(
-    State(control): State<Control>,
+    State(control): State<ControlRouteState>,
     Path((id, ip, len)): WithCidr,
     params: Params,
 ) -> RouteResult {
@@ -55,17 +55,17 @@ async fn allocate_in(
 }
 
 async fn allocate_from(
-    control: &Control,
+    control: &ControlRouteState,
     id: &str,
     subnet: Option<Cidr>,
     params: &Params,
 ) -> RouteResult {
     subnet.map_or(Ok(()), usable::pool).map_err(bad_request)?;
 
-    let allocation = Allocation {
+    let allocation = AllocateOptions {
         subnet,
         is_container: params.is_true("check-alive"),
-        ..Allocation::default()
+        ..AllocateOptions::default()
     };
     let allocated = control.node.allocate(id, allocation);
     let cidr = control.while_running(id, params, allocated).await?;
@@ -74,7 +74,7 @@ async fn allocate_from(
 }
 
 async fn claim(
-    State(control): State<Control>,
+    State(control): State<ControlRouteState>,
     Path((id, ip, len)): WithCidr,
     params: Params,
 ) -> RouteResult {
@@ -92,11 +92,11 @@ async fn claim(
     Ok(reply::no_content())
 }
 
-async fn lookup(State(control): State<Control>, Path(id): Path<String>) -> RouteResult {
+async fn lookup(State(control): State<ControlRouteState>, Path(id): Path<String>) -> RouteResult {
     lookup_all(&control, &id, None).await
 }
 
-async fn lookup_all(control: &Control, id: &str, subnet: Option<Cidr>) -> RouteResult {
+async fn lookup_all(control: &ControlRouteState, id: &str, subnet: Option<Cidr>) -> RouteResult {
     let mut found = Vec::new();
     for (owner, _) in owners_called(control, id).await? {
         found.extend(control.node.lookup(&owner, subnet).await?);
@@ -104,9 +104,10 @@ async fn lookup_all(control: &Control, id: &str, subnet: Option<Cidr>) -> RouteR
     Ok(cidrs(&found))
 }
 
-/// Returns the owners that a client means by `id`, with their addresses. Weave Net records those of CNI under the
-/// container's ID, so that ID stands for its interfaces, unless it is an owner itself.
-async fn owners_called(control: &Control, id: &str) -> Result<Owners, RequestError> {
+/// Returns the owners that a client means by `id`, with their addresses. Weave Net records those of
+/// CNI under the container's ID, so that ID stands for its interfaces, unless it is an owner
+/// itself.
+async fn owners_called(control: &ControlRouteState, id: &str) -> Result<Owners, RequestError> {
     let node = &control.node;
     let own: Vec<Cidr> = node.addresses_of(id).await?;
     let mut owners: Owners = if own.is_empty() {
@@ -125,11 +126,14 @@ async fn owners_called(control: &Control, id: &str) -> Result<Owners, RequestErr
     Ok(owners)
 }
 
-async fn lookup_in(State(control): State<Control>, Path((id, ip, len)): WithCidr) -> RouteResult {
+async fn lookup_in(
+    State(control): State<ControlRouteState>,
+    Path((id, ip, len)): WithCidr,
+) -> RouteResult {
     lookup_all(&control, &id, Some(subnet(&ip, &len)?)).await
 }
 
-async fn owned(State(control): State<Control>) -> RouteResult {
+async fn owned(State(control): State<ControlRouteState>) -> RouteResult {
     #[derive(Serialize)]
     struct Owner {
         containerid: String,
@@ -153,7 +157,7 @@ async fn owned(State(control): State<Control>) -> RouteResult {
 }
 
 async fn free(
-    State(control): State<Control>,
+    State(control): State<ControlRouteState>,
     Path((id, ip)): Path<(String, String)>,
 ) -> RouteResult {
     let addr = parse_ip::<Ipv4Addr>(&ip)?.into();
@@ -168,19 +172,19 @@ async fn free(
     Ok(reply::no_content())
 }
 
-async fn free_all(State(control): State<Control>, Path(id): Path<String>) -> RouteResult {
+async fn free_all(State(control): State<ControlRouteState>, Path(id): Path<String>) -> RouteResult {
     for (owner, _) in owners_called(&control, &id).await? {
         control.node.release(&owner, None).await?;
     }
     Ok(reply::no_content())
 }
 
-async fn prime(State(control): State<Control>) -> RouteResult {
+async fn prime(State(control): State<ControlRouteState>) -> RouteResult {
     control.node.prime().await?;
     Ok(reply::text(""))
 }
 
-async fn default_subnet(State(control): State<Control>) -> Response {
+async fn default_subnet(State(control): State<ControlRouteState>) -> Response {
     reply::optional(control.default_subnet)
 }
 

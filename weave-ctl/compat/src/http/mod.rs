@@ -27,14 +27,14 @@ use weave_reconciler::HostHandle;
 use weave_types::address::Cidr;
 
 pub use expose::expose_error;
-pub use status::{ReportSource, Status};
+pub use status::{ReportSource, StatusSource};
 
 /// Maximum size of a request body, in bytes.
 const BODY_LIMIT: usize = 64 * 1024;
 /// Interval between checks that a container which waits for an address is still running.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
 
-type RouteResult = Result<Response, Failure>;
+type RouteResult = Result<Response, RouteFailure>;
 
 /// Returns whether Docker says that the container with this ID is not running (control.md 1.10).
 pub type HasEnded = Arc<dyn Fn(&str) -> BoxFuture<'static, bool> + Send + Sync>;
@@ -43,7 +43,7 @@ pub type DnsAddress = Arc<dyn Fn() -> SocketAddrV4 + Send + Sync>;
 
 /// State of the routes that the node answers. Cheap to clone.
 #[derive(Clone)]
-pub struct Control {
+pub struct ControlRouteState {
     pub node: NodeHandle,
     /// Default port of peers.
     pub port: u16,
@@ -58,9 +58,10 @@ pub struct Control {
     pub has_ended: HasEnded,
 }
 
-impl Control {
-    /// Waits for `response`. With the parameter `check-alive`, fails as soon as the container is found to have ended. Docker is polled,
-    /// because its event about the exit may have arrived before the request.
+impl ControlRouteState {
+    /// Waits for `response`. With the parameter `check-alive`, fails as soon as the container is
+    /// found to have ended. Docker is polled, because its event about the exit may have arrived
+    /// before the request.
     async fn while_running<T>(
         &self,
         id: &str,
@@ -86,8 +87,9 @@ pub fn host_routes(host: HostHandle) -> Router {
     finish(expose::routes().with_state(host))
 }
 
-/// Returns the routes that the node answers, and `/proxyaddrs`. Those of a disabled component are left out.
-pub fn control_routes(control: Control, source: Status) -> Router {
+/// Returns the routes that the node answers, and `/proxyaddrs`. Those of a disabled component are
+/// left out.
+pub fn control_routes(control: ControlRouteState, source: StatusSource) -> Router {
     let mut routes = peers::routes();
     if control.default_subnet.is_some() {
         routes = routes.merge(addresses::routes());
@@ -105,12 +107,15 @@ pub fn control_routes(control: Control, source: Status) -> Router {
 }
 
 /// Returns `/report` and the status pages.
-pub fn status_routes(source: Status) -> Router {
+pub fn status_routes(source: StatusSource) -> Router {
     finish(status::routes().with_state(source))
 }
 
 /// Returns `/metrics`. `render` writes a report in the text format of Prometheus.
-pub fn metrics_routes(source: Status, render: fn(&weave_api_types::Report) -> String) -> Router {
+pub fn metrics_routes(
+    source: StatusSource,
+    render: fn(&weave_api_types::Report) -> String,
+) -> Router {
     finish(Router::new().route("/metrics", get(move || status::metrics(source, render))))
 }
 
@@ -120,8 +125,8 @@ fn finish(router: Router) -> Router {
         .layer(DefaultBodyLimit::max(BODY_LIMIT))
 }
 
-/// Refuses HEAD, which axum would treat as GET (control.md 3.1): a route that waits, such as `/ring`, would wait for a
-/// response whose body is then discarded.
+/// Refuses HEAD, which axum would treat as GET (control.md 3.1): a route that waits, such as
+/// `/ring`, would wait for a response whose body is then discarded.
 async fn refuse_head(request: Request, next: Next) -> Response {
     if request.method() == Method::HEAD {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
@@ -139,15 +144,15 @@ fn bad_request(error: impl std::fmt::Display) -> RequestError {
 }
 
 /// Failed request, as a response.
-struct Failure(RequestError);
+struct RouteFailure(RequestError);
 
-impl From<RequestError> for Failure {
+impl From<RequestError> for RouteFailure {
     fn from(error: RequestError) -> Self {
         Self(error)
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for RouteFailure {
     fn into_response(self) -> Response {
         match self.0 {
             RequestError::BadRequest(text) => reply::bad_request(text),

@@ -9,19 +9,19 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, put};
 use serde::Serialize;
 use weave_http::reply::{self, wants_json};
-use weave_names::entry::{self, Id};
-use weave_names::names::Filter;
+use weave_names::entry::{self, DnsEntryId};
+use weave_names::names::NameFilter;
 use weave_node::RequestError;
 use weave_node_handle::IfRemoved;
 
-use super::Control;
+use super::ControlRouteState;
 use super::params::Params;
 use super::{RouteResult, parse_ip};
 
 /// Entry of `GET /name` (control.md 2.1).
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Entry<'a> {
+struct NameListEntry<'a> {
     #[serde(rename = "ContainerID")]
     container_id: &'a str,
     origin: u64,
@@ -31,8 +31,8 @@ struct Entry<'a> {
     tombstone: i64,
 }
 
-impl<'a> Entry<'a> {
-    fn new((id, state): &'a (Id, entry::State)) -> Self {
+impl<'a> NameListEntry<'a> {
+    fn new((id, state): &'a (DnsEntryId, entry::DnsEntryState)) -> Self {
         Self {
             container_id: id.container(),
             origin: id.origin().as_u64(),
@@ -44,7 +44,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-pub(super) fn routes() -> Router<Control> {
+pub(super) fn routes() -> Router<ControlRouteState> {
     Router::new()
         .route("/name", get(list).delete(remove_all))
         .route("/name/{id}", delete(remove_container))
@@ -55,7 +55,7 @@ pub(super) fn routes() -> Router<Control> {
 }
 
 async fn add(
-    State(control): State<Control>,
+    State(control): State<ControlRouteState>,
     Path((id, ip)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
@@ -70,7 +70,7 @@ async fn add(
 
     // The end of the container may have been reported before the registration.
     if params.is_true("check-alive") && (control.has_ended)(&id).await {
-        let filter = Filter {
+        let filter = NameFilter {
             container: Some(id),
             addr: Some(addr),
             name: Some(name),
@@ -81,28 +81,28 @@ async fn add(
     Ok(reply::no_content())
 }
 
-async fn remove_all(State(control): State<Control>, params: Params) -> RouteResult {
-    remove(control, &params, Filter::default()).await
+async fn remove_all(State(control): State<ControlRouteState>, params: Params) -> RouteResult {
+    remove(control, &params, NameFilter::default()).await
 }
 
 async fn remove_container(
-    State(control): State<Control>,
+    State(control): State<ControlRouteState>,
     Path(id): Path<String>,
     params: Params,
 ) -> RouteResult {
-    let filter = Filter {
+    let filter = NameFilter {
         container: Some(id),
-        ..Filter::default()
+        ..NameFilter::default()
     };
     remove(control, &params, filter).await
 }
 
 async fn remove_address(
-    State(control): State<Control>,
+    State(control): State<ControlRouteState>,
     Path((id, ip)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
-    let filter = Filter {
+    let filter = NameFilter {
         container: Some(id),
         addr: Some(parse_ip(&ip)?),
         name: None,
@@ -110,35 +110,38 @@ async fn remove_address(
     remove(control, &params, filter).await
 }
 
-async fn remove(control: Control, params: &Params, filter: Filter) -> RouteResult {
+async fn remove(control: ControlRouteState, params: &Params, filter: NameFilter) -> RouteResult {
     let name = params
         .first("fqdn")
         .filter(|name| !name.is_empty())
         .map(str::to_owned);
-    control.node.remove_names(Filter { name, ..filter }).await?;
+    control
+        .node
+        .remove_names(NameFilter { name, ..filter })
+        .await?;
     Ok(reply::no_content())
 }
 
-async fn list(State(control): State<Control>, headers: HeaderMap) -> RouteResult {
+async fn list(State(control): State<ControlRouteState>, headers: HeaderMap) -> RouteResult {
     if !wants_json(&headers) {
         return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
     }
 
     let names = control.node.names().await?;
-    let entries: Vec<Entry<'_>> = names.iter().map(Entry::new).collect();
+    let entries: Vec<NameListEntry<'_>> = names.iter().map(NameListEntry::new).collect();
     let entries = (!entries.is_empty()).then_some(entries);
     let json = serde_json::to_string(&entries).map_err(RequestError::internal)?;
     Ok(reply::text(json + "\n"))
 }
 
-async fn domain(State(control): State<Control>) -> Response {
+async fn domain(State(control): State<ControlRouteState>) -> Response {
     reply::optional(control.domain)
 }
 
-async fn address(State(control): State<Control>) -> Response {
+async fn address(State(control): State<ControlRouteState>) -> Response {
     reply::optional(control.dns_address.map(|address| *address().ip()))
 }
 
-async fn address_and_port(State(control): State<Control>) -> Response {
+async fn address_and_port(State(control): State<ControlRouteState>) -> Response {
     reply::optional(control.dns_lookup_address.map(|address| address()))
 }

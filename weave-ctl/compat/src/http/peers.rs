@@ -6,16 +6,16 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::{delete, post};
 use weave_http::reply;
-use weave_node_handle::{Existing, Removal};
+use weave_node_handle::{ExistingTargets, RemovalMode};
 
-use super::Control;
+use super::ControlRouteState;
 use super::RouteResult;
 use super::params::Params;
 
 /// Longest wait for the other hosts to confirm that this one leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn routes() -> Router<Control> {
+pub(super) fn routes() -> Router<ControlRouteState> {
     Router::new()
         .route("/connect", post(connect))
         .route("/forget", post(forget))
@@ -23,11 +23,11 @@ pub(super) fn routes() -> Router<Control> {
         .route("/peer/{id}", delete(remove_peer))
 }
 
-async fn connect(State(control): State<Control>, params: Params) -> RouteResult {
+async fn connect(State(control): State<ControlRouteState>, params: Params) -> RouteResult {
     let existing = if params.is_true("replace") {
-        Existing::Replace
+        ExistingTargets::Replace
     } else {
-        Existing::Keep
+        ExistingTargets::Keep
     };
 
     control
@@ -37,15 +37,16 @@ async fn connect(State(control): State<Control>, params: Params) -> RouteResult 
     Ok(reply::text(""))
 }
 
-async fn forget(State(control): State<Control>, params: Params) -> RouteResult {
+async fn forget(State(control): State<ControlRouteState>, params: Params) -> RouteResult {
     control.node.forget(&params.all("peer")).await?;
     Ok(reply::text(""))
 }
 
-async fn depart(State(control): State<Control>) -> RouteResult {
+async fn depart(State(control): State<ControlRouteState>) -> RouteResult {
     let departed = control.node.depart().await;
 
-    // The daemon is stopped next and may drop unsent messages, so wait until the other hosts confirm that the labels are withdrawn.
+    // The daemon is stopped next and may drop unsent messages, so wait until the other hosts
+    // confirm that the labels are withdrawn.
     let confirmed = control.node.withdraw_labels();
     if tokio::time::timeout(LEAVE_TIMEOUT, confirmed)
         .await
@@ -61,14 +62,14 @@ async fn depart(State(control): State<Control>) -> RouteResult {
 }
 
 async fn remove_peer(
-    State(control): State<Control>,
+    State(control): State<ControlRouteState>,
     Path(peer): Path<String>,
     params: Params,
 ) -> RouteResult {
     let removal = if params.is_true("force") {
-        Removal::Forced
+        RemovalMode::Forced
     } else {
-        Removal::Checked
+        RemovalMode::Checked
     };
 
     let count = control.node.remove_peer(&peer, removal).await?;

@@ -11,30 +11,32 @@ use axum::routing::get;
 use futures_util::future::BoxFuture;
 use weave_api_types::Report;
 use weave_http::reply::{self, wants_json};
-use weave_node::{Detail, RequestError};
+use weave_node::{ReportDetail, RequestError};
 
 use super::params::Params;
 use super::{RouteResult, bad_request};
-use crate::status::{Layout, Page};
+use crate::status::{PageLayout, StatusPage};
 use crate::template::{self, RenderError};
 
 /// Returns the daemon's report.
 pub type ReportSource =
-    Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
+    Arc<dyn Fn(ReportDetail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
 
 /// Source of the routes that only read. Cheap to clone.
 #[derive(Clone)]
-pub struct Status {
+pub struct StatusSource {
     /// Returns the report.
     pub report: ReportSource,
     /// Whether the daemon has started completely; until then the status pages have code 503.
     pub is_ready: Arc<AtomicBool>,
 }
 
-pub(super) fn routes() -> Router<Status> {
+pub(super) fn routes() -> Router<StatusSource> {
     let mut router = Router::new().route("/report", get(report));
-    for (path, page) in Page::ALL {
-        let answer = move |State(source): State<Status>, headers: HeaderMap, params: Params| async move {
+    for (path, page) in StatusPage::ALL {
+        let answer = move |State(source): State<StatusSource>,
+                           headers: HeaderMap,
+                           params: Params| async move {
             status(source, page, &headers, &params).await
         };
         router = router.route(path, get(answer));
@@ -42,16 +44,21 @@ pub(super) fn routes() -> Router<Status> {
     router
 }
 
-async fn status(source: Status, page: Page, headers: &HeaderMap, params: &Params) -> RouteResult {
-    let report = (source.report)(Detail::All).await?;
+async fn status(
+    source: StatusSource,
+    page: StatusPage,
+    headers: &HeaderMap,
+    params: &Params,
+) -> RouteResult {
+    let report = (source.report)(ReportDetail::All).await?;
     let (kind, text) = if wants_json(headers) {
         let value = page.json(&report).map(|value| format!("{value:#}\n"));
         (reply::JSON, value)
     } else {
         let layout = if params.is_true("aligned") {
-            Layout::Aligned
+            PageLayout::Aligned
         } else {
-            Layout::Fixed
+            PageLayout::Fixed
         };
         (reply::TEXT, page.render(&report, layout))
     };
@@ -67,9 +74,13 @@ async fn status(source: Status, page: Page, headers: &HeaderMap, params: &Params
     Ok(reply::body(code, kind, text))
 }
 
-async fn report(State(source): State<Status>, headers: HeaderMap, params: Params) -> RouteResult {
+async fn report(
+    State(source): State<StatusSource>,
+    headers: HeaderMap,
+    params: Params,
+) -> RouteResult {
     if wants_json(&headers) {
-        let json = (source.report)(Detail::All).await?.to_json();
+        let json = (source.report)(ReportDetail::All).await?.to_json();
         return Ok(reply::json(json.map_err(RequestError::internal)?));
     }
 
@@ -77,7 +88,7 @@ async fn report(State(source): State<Status>, headers: HeaderMap, params: Params
         return Err(bad_request("error: must supply one format parameter").into());
     };
     let format = format.clone();
-    let report = (source.report)(Detail::All).await?;
+    let report = (source.report)(ReportDetail::All).await?;
 
     // A template may take long to render, and must not block the threads that run the mesh.
     let rendering = tokio::task::spawn_blocking(move || {
@@ -99,14 +110,14 @@ async fn report(State(source): State<Status>, headers: HeaderMap, params: Params
     })
 }
 
-pub(super) async fn metrics(source: Status, render: fn(&Report) -> String) -> RouteResult {
+pub(super) async fn metrics(source: StatusSource, render: fn(&Report) -> String) -> RouteResult {
     let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    let report = (source.report)(Detail::Metrics).await?;
+    let report = (source.report)(ReportDetail::Metrics).await?;
     Ok(reply::body(StatusCode::OK, kind, render(&report)))
 }
 
-pub(super) async fn proxy_addresses(State(source): State<Status>) -> RouteResult {
-    let proxy = (source.report)(Detail::Metrics).await?.proxy;
+pub(super) async fn proxy_addresses(State(source): State<StatusSource>) -> RouteResult {
+    let proxy = (source.report)(ReportDetail::Metrics).await?.proxy;
     let lines = proxy.map(|proxy| {
         proxy
             .addresses

@@ -5,10 +5,11 @@ use std::fmt::Write as _;
 use weave_api_types::{Connection, Report, Transport};
 use weave_types::units;
 
-use super::{Layout, Page, arrow, dns, ipam, peers, summary, targets, width};
+use super::{PageLayout, StatusPage, arrow, dns, ipam, peers, summary, targets, width};
 
-/// Attributes of a connection that Weave Net does not have: conflict of the address rings, different password,
-/// relay or other address of the frames, reason for not using the fast path, and reason for a smaller MTU than this host's.
+/// Attributes of a connection that Weave Net does not have: conflict of the address rings,
+/// different password, relay or other address of the frames, reason for not using the fast path,
+/// and reason for a smaller MTU than this host's.
 const REASONS: [&str; 6] = [
     "conflict",
     "password",
@@ -18,33 +19,33 @@ const REASONS: [&str; 6] = [
     "mtu-limited",
 ];
 
-impl Page {
+impl StatusPage {
     /// All pages with their paths.
-    pub const ALL: [(&'static str, Page); 6] = [
-        ("/status", Page::Summary),
-        ("/status/targets", Page::Targets),
-        ("/status/connections", Page::Connections),
-        ("/status/peers", Page::Peers),
-        ("/status/dns", Page::Dns),
-        ("/status/ipam", Page::Ipam),
+    pub const ALL: [(&'static str, StatusPage); 6] = [
+        ("/status", StatusPage::Summary),
+        ("/status/targets", StatusPage::Targets),
+        ("/status/connections", StatusPage::Connections),
+        ("/status/peers", StatusPage::Peers),
+        ("/status/dns", StatusPage::Dns),
+        ("/status/ipam", StatusPage::Ipam),
     ];
 
     /// Renders the page, or returns `None` for a disabled component.
     #[must_use]
-    pub fn render(self, report: &Report, layout: Layout) -> Option<String> {
-        let connections_page = if layout == Layout::Aligned {
+    pub fn render(self, report: &Report, layout: PageLayout) -> Option<String> {
+        let connections_page = if layout == PageLayout::Aligned {
             connections_aligned
         } else {
             connections
         };
 
         Some(match self {
-            Page::Summary => summary(report),
-            Page::Targets => targets(&report.router, layout),
-            Page::Connections => connections_page(report),
-            Page::Peers => peers(report, layout),
-            Page::Dns => dns(report.dns.as_ref()?, &report.router, layout),
-            Page::Ipam => ipam(report.ipam.as_ref()?, &report.router.name, layout),
+            StatusPage::Summary => summary(report),
+            StatusPage::Targets => targets(&report.router, layout),
+            StatusPage::Connections => connections_page(report),
+            StatusPage::Peers => peers(report, layout),
+            StatusPage::Dns => dns(report.dns.as_ref()?, &report.router, layout),
+            StatusPage::Ipam => ipam(report.ipam.as_ref()?, &report.router.name, layout),
         })
     }
 }
@@ -56,7 +57,8 @@ fn reasons(c: &Connection) -> impl Iterator<Item = String> + '_ {
         .filter_map(move |key| Some(format!("{key}=\"{}\"", c.attr(key)?)))
 }
 
-/// Returns all attributes except `name` (the overlay) and those in [`REASONS`] or `hidden`, as `key=value`.
+/// Returns all attributes except `name` (the overlay) and those in [`REASONS`] or `hidden`, as
+/// `key=value`.
 fn attributes<'a>(c: &'a Connection, hidden: Option<&'a str>) -> impl Iterator<Item = String> + 'a {
     let attrs = c
         .attrs
@@ -78,11 +80,11 @@ fn connections_aligned(report: &Report) -> String {
     let connections = &report.router.connections;
     let addresses = width(
         21,
-        Layout::Aligned,
+        PageLayout::Aligned,
         connections.iter().map(|c| c.address.as_str()),
     );
     let with_attrs = connections.iter().filter(|c| c.attrs.is_some());
-    let infos = width(0, Layout::Aligned, with_attrs.map(|c| c.info.as_str()));
+    let infos = width(0, PageLayout::Aligned, with_attrs.map(|c| c.info.as_str()));
 
     let mut out = String::new();
     for c in connections {
@@ -109,7 +111,7 @@ fn connections_aligned(report: &Report) -> String {
     }
 
     for peer in &report.router.indirect_peers {
-        out += &indirect(peer, addresses, Layout::Aligned);
+        out += &indirect(peer, addresses, PageLayout::Aligned);
     }
     out
 }
@@ -118,7 +120,7 @@ fn connections_aligned(report: &Report) -> String {
 pub(super) fn indirect(
     peer: &weave_api_types::IndirectPeer,
     width: usize,
-    layout: Layout,
+    layout: PageLayout,
 ) -> String {
     let (place, state) = match (peer.address, &peer.relay) {
         (Some(address), _) => (address.to_string(), "established"),
@@ -134,7 +136,7 @@ pub(super) fn indirect(
     if peer.address.is_some() {
         info += " path=direct";
     }
-    if layout == Layout::Aligned {
+    if layout == PageLayout::Aligned {
         let round_trip = peer.round_trip_micros.map(std::time::Duration::from_micros);
         info.extend(round_trip.map(|time| format!(" rtt={}", units::latency(time))));
     }
@@ -146,11 +148,13 @@ pub(super) fn indirect(
 pub(super) fn connections(report: &Report) -> String {
     let mut out = String::new();
     for c in &report.router.connections {
-        // Scripts expect only Weave Net's attributes. A reason names any transport that is not the usual one.
+        // Scripts expect only Weave Net's attributes. A reason names any transport that is not the
+        // usual one.
         let attrs: String = attributes(c, Some(Transport::ATTRIBUTE)).collect();
         let arrow = arrow(c.outbound);
         let state = c.state.as_str();
-        // Weave Net joins its attributes without a separator. The reasons are weave's own, so they can have a space.
+        // Weave Net joins its attributes without a separator. The reasons are weave's own, so they
+        // can have a space.
         let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();
         let address = &c.address;
         let info = &c.info;
@@ -160,12 +164,13 @@ pub(super) fn connections(report: &Report) -> String {
         );
     }
 
-    // List only peers with end-to-end sessions, so that the output stays as in Weave Net in any cluster that it could be part of.
+    // List only peers with end-to-end sessions, so that the output stays as in Weave Net in any
+    // cluster that it could be part of.
     let peers = report
         .router
         .indirect_peers
         .iter()
         .filter(|peer| peer.is_end_to_end);
-    out.extend(peers.map(|peer| indirect(peer, 21, Layout::Fixed)));
+    out.extend(peers.map(|peer| indirect(peer, 21, PageLayout::Fixed)));
     out
 }

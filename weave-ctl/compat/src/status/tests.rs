@@ -1,7 +1,7 @@
 //! Tests of the text of the status pages.
 
 use weave_api_types::{
-    NextHop, Overlay, Paxos, Program, Remote, RingEntry, Traffic, Underlay, Xdp,
+    NextHop, OverlayMtu, Paxos, ProgramStatus, RemotePeerStatus, RingEntry, Traffic, Underlay, Xdp,
 };
 use weave_testkit::golden;
 
@@ -19,12 +19,12 @@ fn sorted(text: &str) -> Vec<&str> {
 fn texts_match_weave_net() {
     for scenario in golden::SCENARIOS {
         let report: Report = golden::report(scenario);
-        for (path, page) in Page::ALL {
+        for (path, page) in StatusPage::ALL {
             let file = format!("{scenario}{}.txt", path.replace('/', "_"));
-            let ours = page.render(&report, Layout::Fixed).unwrap();
+            let ours = page.render(&report, PageLayout::Fixed).unwrap();
             let theirs = golden::text(&file);
             assert_eq!(sorted(&ours), sorted(&theirs), "{file}");
-            if page == Page::Summary {
+            if page == StatusPage::Summary {
                 assert_eq!(ours, theirs, "{file}");
             }
         }
@@ -34,7 +34,7 @@ fn texts_match_weave_net() {
 #[test]
 fn own_share_of_the_ring_is_first() {
     let report: Report = golden::report("04-three-dns.h2");
-    let text = Page::Ipam.render(&report, Layout::Fixed).unwrap();
+    let text = StatusPage::Ipam.render(&report, PageLayout::Fixed).unwrap();
     assert!(text.starts_with("7a:00:00:00:00:02(host2)"), "{text}");
     assert!(text.contains("(06.2% of total) \n"), "{text}");
 }
@@ -45,18 +45,22 @@ fn targets_without_an_address_are_explained_for_people_only() {
     report.router.targets = vec!["host2".to_owned(), "nosuch".to_owned()];
     report.router.unresolved = [("nosuch".to_owned(), None)].into();
     assert_eq!(
-        Page::Targets.render(&report, Layout::Fixed).unwrap(),
+        StatusPage::Targets
+            .render(&report, PageLayout::Fixed)
+            .unwrap(),
         "host2\nnosuch\n"
     );
-    let text = Page::Targets.render(&report, Layout::Aligned).unwrap();
+    let text = StatusPage::Targets
+        .render(&report, PageLayout::Aligned)
+        .unwrap();
     assert_eq!(text, "host2\nnosuch (being looked up, trying again)\n");
 }
 
 #[test]
 fn disabled_components_have_no_page() {
     let report = Report::default();
-    assert_eq!(Page::Dns.render(&report, Layout::Fixed), None);
-    assert_eq!(Page::Ipam.render(&report, Layout::Fixed), None);
+    assert_eq!(StatusPage::Dns.render(&report, PageLayout::Fixed), None);
+    assert_eq!(StatusPage::Ipam.render(&report, PageLayout::Fixed), None);
     assert!(!summary(&report).contains("ipam"));
 }
 
@@ -116,7 +120,7 @@ fn fast_path_section_shows_program_and_drops() {
             interfaces: "netkit".to_owned(),
             open_vswitch: None,
             attach: "tcx".to_owned(),
-            program: Program {
+            program: ProgramStatus {
                 loaded: true,
                 version: "3.0.0".to_owned(),
             },
@@ -124,7 +128,7 @@ fn fast_path_section_shows_program_and_drops() {
                 mode: "off".to_owned(),
                 reason: "auto: native XDP on veth turns the peer's offloads off".to_owned(),
             },
-            mtu: Overlay {
+            mtu: OverlayMtu {
                 bytes: 1416,
                 reason: "auto: underlay 1500".to_owned(),
             },
@@ -206,7 +210,7 @@ fn an_indirect_peer_shows_its_overlay_or_its_failure() {
         ..Default::default()
     };
     assert_eq!(
-        indirect(&peer, 0, Layout::Aligned),
+        indirect(&peer, 0, PageLayout::Aligned),
         "<> 192.0.2.1:6783 established encrypted   fastdp () path=direct rtt=20 ms\n"
     );
 
@@ -214,7 +218,7 @@ fn an_indirect_peer_shows_its_overlay_or_its_failure() {
     peer.is_fast = false;
     peer.failure = Some("why".to_owned());
     assert_eq!(
-        indirect(&peer, 0, Layout::Fixed),
+        indirect(&peer, 0, PageLayout::Fixed),
         "<> - pending     encrypted   sleeve () reason=\"no overlay works: why\"\n"
     );
 }
@@ -227,7 +231,7 @@ fn aligned_columns_are_as_wide_as_needed() {
     };
     first.address = "[fd00:1234:5678:9abc::1]:6783".to_owned();
     first.info = Connection::peer_info(None, "sleeve", "7a:00:00:00:00:03(a-much-longer-name)");
-    second.remote = Some(Remote {
+    second.remote = Some(RemotePeerStatus {
         round_trip_micros: Some(350),
         overlay: weave_api_types::OverlayInUse::Sleeve,
         traffic: [(
@@ -238,10 +242,12 @@ fn aligned_columns_are_as_wide_as_needed() {
             },
         )]
         .into(),
-        ..Remote::default()
+        ..RemotePeerStatus::default()
     });
 
-    let text = Page::Connections.render(&report, Layout::Aligned).unwrap();
+    let text = StatusPage::Connections
+        .render(&report, PageLayout::Aligned)
+        .unwrap();
     let lines: Vec<&str> = text.lines().collect();
     let column = |line: &str| line.find("mtu=").unwrap();
     assert_eq!(column(lines[0]), column(lines[1]), "{text}");
@@ -252,10 +258,15 @@ fn aligned_columns_are_as_wide_as_needed() {
 
     // The texts fit Weave Net's columns, so both forms are equal.
     let report: Report = golden::report("08-h3-gone.h1");
-    for page in [Page::Summary, Page::Targets, Page::Peers, Page::Ipam] {
+    for page in [
+        StatusPage::Summary,
+        StatusPage::Targets,
+        StatusPage::Peers,
+        StatusPage::Ipam,
+    ] {
         assert_eq!(
-            page.render(&report, Layout::Aligned),
-            page.render(&report, Layout::Fixed),
+            page.render(&report, PageLayout::Aligned),
+            page.render(&report, PageLayout::Fixed),
             "{page:?}"
         );
     }

@@ -4,25 +4,25 @@ use serde_json::{Map, Value, json};
 use weave_api_types::fastdp::drops;
 use weave_api_types::{Connection, Dns, FastDatapath, Ipam, Report, Router, Sleeve, State};
 
-use super::{Page, ipam_status, shares};
+use super::{StatusPage, ipam_status, shares};
 
-impl Page {
+impl StatusPage {
     /// Returns the page as JSON, or `None` for a disabled component.
     #[must_use]
     pub fn json(self, report: &Report) -> Option<Value> {
         Some(match self {
-            Page::Summary => summary(report),
-            Page::Targets => json!(report.router.targets),
-            Page::Connections => json!(report.router.connections),
-            Page::Peers => json!(report.router.peers),
-            Page::Dns => {
+            StatusPage::Summary => summary(report),
+            StatusPage::Targets => json!(report.router.targets),
+            StatusPage::Connections => json!(report.router.connections),
+            StatusPage::Peers => json!(report.router.peers),
+            StatusPage::Dns => {
                 let entries = report.dns.as_ref()?.entries.iter();
                 entries
                     .filter(|e| e.tombstone == 0)
                     .map(|e| json!(e))
                     .collect()
             }
-            Page::Ipam => ipam(report.ipam.as_ref()?, &report.router.name),
+            StatusPage::Ipam => ipam(report.ipam.as_ref()?, &report.router.name),
         })
     }
 }
@@ -183,9 +183,9 @@ mod tests {
     #[test]
     fn numbers_equal_those_of_the_text() {
         let report: Report = golden::report("08-h3-gone.h1");
-        let summary = Page::Summary.json(&report).unwrap();
-        let text = Page::Summary
-            .render(&report, crate::status::Layout::Fixed)
+        let summary = StatusPage::Summary.json(&report).unwrap();
+        let text = StatusPage::Summary
+            .render(&report, crate::status::PageLayout::Fixed)
             .unwrap();
         let router = &summary["Router"];
         assert!(text.contains(&format!(
@@ -208,14 +208,14 @@ mod tests {
     fn lists_have_the_keys_of_the_report() {
         let report: Report = golden::report("04-three-dns.h1");
         for (page, list) in [
-            (Page::Targets, json!(report.router.targets)),
-            (Page::Connections, json!(report.router.connections)),
-            (Page::Peers, json!(report.router.peers)),
-            (Page::Dns, json!(report.dns.as_ref().unwrap().entries)),
+            (StatusPage::Targets, json!(report.router.targets)),
+            (StatusPage::Connections, json!(report.router.connections)),
+            (StatusPage::Peers, json!(report.router.peers)),
+            (StatusPage::Dns, json!(report.dns.as_ref().unwrap().entries)),
         ] {
             assert_eq!(page.json(&report).unwrap(), list, "{page:?}");
         }
-        let ipam = Page::Ipam.json(&report).unwrap();
+        let ipam = StatusPage::Ipam.json(&report).unwrap();
         let owners = ipam["Owners"].as_array().unwrap();
         assert_eq!(owners[0]["Peer"], "7a:00:00:00:00:01");
         let sum: u64 = owners
@@ -223,7 +223,7 @@ mod tests {
             .map(|o| o["Addresses"].as_u64().unwrap())
             .sum();
         assert_eq!(sum, report.ipam.unwrap().range_num_ips);
-        for page in [Page::Dns, Page::Ipam] {
+        for page in [StatusPage::Dns, StatusPage::Ipam] {
             assert_eq!(page.json(&Report::default()), None);
         }
     }

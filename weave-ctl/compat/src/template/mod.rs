@@ -1,7 +1,8 @@
-//! Templates of `weave report -f`: Go's `text/template` over the JSON of the report (control.md 3.3).
+//! Templates of `weave report -f`: Go's `text/template` over the JSON of the report (control.md
+//! 3.3).
 //!
-//! Nothing limits the time and memory that a template takes. The command therefore renders templates itself, and the
-//! daemon only those of callers who could also stop it.
+//! Nothing limits the time and memory that a template takes. The command therefore renders
+//! templates itself, and the daemon only those of callers who could also stop it.
 
 #[cfg(test)]
 mod tests;
@@ -43,7 +44,7 @@ const MAPS: [&str; 2] = ["Attrs", "OverlayDiagnostics"];
 /// # Errors
 /// If the template is invalid, or cannot be executed on this report.
 pub fn render(format: &str, report: &str) -> Result<String, RenderError> {
-    let mut sources = Sources::default();
+    let mut sources = JsonSources::default();
     let data = sources
         .read("", report)
         .map_err(|error| TemplateError::Exec(error.to_string()))?;
@@ -52,7 +53,8 @@ pub fn render(format: &str, report: &str) -> Result<String, RenderError> {
     let template = template.missing_key(MissingKey::Error).parse(format)?;
 
     match template.execute_to_string(&data) {
-        // Fields begin with a capital and must exist. The keys of maps, such as `.Attrs.encrypted`, may be missing.
+        // Fields begin with a capital and must exist. The keys of maps, such as `.Attrs.encrypted`,
+        // may be missing.
         Err(TemplateError::MissingKey { key }) if key.starts_with(char::is_lowercase) => {
             Ok(template
                 .missing_key(MissingKey::Invalid)
@@ -62,12 +64,12 @@ pub fn render(format: &str, report: &str) -> Result<String, RenderError> {
     }
 }
 
-/// JSON texts of the report's lists and objects, by their address in memory. The values alone have lost the order of
-/// their keys, and whether they were `null`.
+/// JSON texts of the report's lists and objects, by their address in memory. The values alone have
+/// lost the order of their keys, and whether they were `null`.
 #[derive(Default)]
-struct Sources(HashMap<usize, String>);
+struct JsonSources(HashMap<usize, String>);
 
-impl Sources {
+impl JsonSources {
     /// Converts the JSON that stands behind `key`.
     fn read(&mut self, key: &str, json: &str) -> serde_json::Result<Value> {
         let value = match json.as_bytes().first() {

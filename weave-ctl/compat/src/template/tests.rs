@@ -15,7 +15,8 @@ fn sorted_words(text: &str) -> Vec<&str> {
     words
 }
 
-/// Weave Net's documents show `weave report -f '{{json .DNS}}'`. Its keys have the order of the report.
+/// Weave Net's documents show `weave report -f '{{json .DNS}}'`. Its keys have the order of the
+/// report.
 #[test]
 fn json_keeps_the_order_of_keys_and_the_spaces_in_texts() {
     let report = "{\n  \"B\": [\n    \"x\\\": y\"\n  ],\n  \"A b\": \"c: d\",\n  \"C\": null\n}";

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use crate::{
-    AddressRequest, CallId, ContainerId, EndpointId, Failure, JoinRequest, SandboxObstacle,
-    SavedContainer, StartStep, UpdateStep,
+    AddressRequest, CallId, ContainerId, EndpointId, JoinRequest, SandboxObstacle, SavedContainer,
+    StartStep, UpdateFailure, UpdateStep,
 };
 
 /// Something that the tracker's owner has to do.
 ///
-/// Steps, lists and scans run in the background, and each ends with an event. All other actions take effect at once, in
-/// their order.
+/// Steps, lists and scans run in the background, and each ends with an event. All other actions
+/// take effect at once, in their order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum TrackerAction {
     /// Announces the steps for this call `Join`.
     BeginStart(JoinRequest),
     /// Announces the steps for this call `RequestAddress`.
@@ -30,7 +30,8 @@ pub enum Action {
         container: ContainerId,
         step: UpdateStep,
     },
-    /// Releases what an update has held. A step that is still running is cancelled, and has no event.
+    /// Releases what an update has held. A step that is still running is cancelled, and has no
+    /// event.
     EndUpdate(ContainerId),
 
     /// Asks the API for all containers.
@@ -61,33 +62,35 @@ pub enum Action {
     /// Replaces what `weave doctor` says about a container's latest update.
     ShowFailure {
         container: ContainerId,
-        failure: Option<Failure>,
+        failure: Option<UpdateFailure>,
     },
 
     /// Answers a call.
-    Answer { call: CallId, answer: Answer },
+    Answer { call: CallId, answer: CallAnswer },
 }
 
 /// Answer to a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum CallAnswer {
     /// What the caller has waited for has happened.
     Done,
-    Join(Result<Admission, Refusal>),
-    /// Whether a container that was started through the API proxy has been attached, or else the reason.
+    Join(Result<JoinAdmission, StartRefusal>),
+    /// Whether a container that was started through the API proxy has been attached, or else the
+    /// reason.
     Attachment(Result<(), String>),
 }
 
 /// Permission for Docker to connect a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Admission {
-    /// Whether this endpoint brings the multicast route. Docker fails if two endpoints of a container do.
+pub struct JoinAdmission {
+    /// Whether this endpoint brings the multicast route. Docker fails if two endpoints of a
+    /// container do.
     pub has_multicast_route: bool,
 }
 
 /// Reason why a container must not start. Docker shows the text to the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum StartRefusal {
     #[error("weave cannot apply the label weave.egress before the container starts: {0}")]
     Unconfined(String),
     #[error(transparent)]
@@ -126,7 +129,8 @@ pub enum RuleProblem {
     CutOff(String),
     /// It is a sandbox on no network of weave, so all its interfaces are closed.
     SandboxCutOff(String),
-    /// It is a sandbox that weave cannot confine, and has stopped. The problem stays until the container is removed.
+    /// It is a sandbox that weave cannot confine, and has stopped. The problem stays until the
+    /// container is removed.
     SandboxStopped(String, SandboxObstacle),
     /// Docker lists it on a network of weave, but the interface is gone.
     InterfaceLost(String),

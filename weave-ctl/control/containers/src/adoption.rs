@@ -1,16 +1,18 @@
 //! Plans for the start of an endpoint on a named network (control.md 4.12).
 //!
-//! Such a network is a bridge of Docker, and weave is only its IPAM driver. So `RequestAddress` is the only call, and it doesn't
-//! say which container asks. Before the answer, every container that might ask is prepared. Afterwards weave waits for the veth
-//! that Docker makes, finds out whose it is, and moves it to the weave bridge. Until then that veth leads nowhere.
+//! Such a network is a bridge of Docker, and weave is only its IPAM driver. So `RequestAddress` is
+//! the only call, and it doesn't say which container asks. Before the answer, every container that
+//! might ask is prepared. Afterwards weave waits for the veth that Docker makes, finds out whose it
+//! is, and moves it to the weave bridge. Until then that veth leads nowhere.
 
-use crate::start::Stage;
-use crate::{ContainerId, EndpointId, Refusal, SavedContainer, StartStep};
+use crate::start::StartStage;
+use crate::{ContainerId, EndpointId, SavedContainer, StartRefusal, StartStep};
 
 /// What is known about an endpoint on a named network when Docker calls `RequestAddress`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressRequest {
-    /// ID that weave has made up for the endpoint. The next endpoint with this address gets the same one.
+    /// ID that weave has made up for the endpoint. The next endpoint with this address gets the
+    /// same one.
     pub endpoint: EndpointId,
     /// Docker's ID of the network.
     pub network_id: String,
@@ -21,21 +23,24 @@ pub struct AddressRequest {
     pub host_has_rules: bool,
 }
 
-/// Container that Docker is starting on a named network. It may be the one that asks for an address.
+/// Container that Docker is starting on a named network. It may be the one that asks for an
+/// address.
 #[derive(Clone, Debug)]
 pub struct StartingContainer {
     pub id: ContainerId,
     pub name: String,
-    /// Whether its description is from Docker 28 or later, which makes a container's namespace before its interfaces.
+    /// Whether its description is from Docker 28 or later, which makes a container's namespace
+    /// before its interfaces.
     pub gets_namespace_first: bool,
-    /// Whether it must not reach Docker's DNS server, which sends its queries from the host. That holds for every sandbox.
+    /// Whether it must not reach Docker's DNS server, which sends its queries from the host. That
+    /// holds for every sandbox.
     pub limits_lookups: bool,
     /// Whether network policy limits it, or may do so.
     pub is_restricted: bool,
     /// Whether it is also on a network that isn't weave's.
     pub has_other_networks: bool,
     /// Reason why it must not start on any engine.
-    pub objection: Option<Refusal>,
+    pub objection: Option<StartRefusal>,
 }
 
 impl StartingContainer {
@@ -47,7 +52,7 @@ impl StartingContainer {
 }
 
 /// Checks the starting containers whose namespaces exist, and so can get a guard.
-pub(crate) fn check_visible(containers: &[StartingContainer]) -> Result<(), Refusal> {
+pub(crate) fn check_visible(containers: &[StartingContainer]) -> Result<(), StartRefusal> {
     match containers
         .iter()
         .find_map(|container| container.objection.clone())
@@ -58,47 +63,52 @@ pub(crate) fn check_visible(containers: &[StartingContainer]) -> Result<(), Refu
 }
 
 /// Checks those without a namespace. Nothing can hold them back once the call is answered.
-pub(crate) fn check_hidden(containers: &[StartingContainer]) -> Result<(), Refusal> {
+pub(crate) fn check_hidden(containers: &[StartingContainer]) -> Result<(), StartRefusal> {
     check_visible(containers)?;
 
     match containers.iter().find(|container| container.needs_guard()) {
-        Some(container) => Err(Refusal::EngineTooOld(container.name.clone())),
+        Some(container) => Err(StartRefusal::EngineTooOld(container.name.clone())),
         None => Ok(()),
     }
 }
 
-/// Returns the stages from the preparation of the starting containers to the identification of the right one.
-pub(crate) fn plan_for_answer() -> [Stage; 5] {
+/// Returns the stages from the preparation of the starting containers to the identification of the
+/// right one.
+pub(crate) fn plan_for_answer() -> [StartStage; 5] {
     [
-        Stage::Required(StartStep::GuardStarting),
-        Stage::Optional(StartStep::ServeStarting),
-        Stage::AnswerJoin,
-        Stage::Required(StartStep::ClaimVeth),
-        Stage::Required(StartStep::FindOwner),
+        StartStage::Required(StartStep::GuardStarting),
+        StartStage::Optional(StartStep::ServeStarting),
+        StartStage::AnswerJoin,
+        StartStage::Required(StartStep::ClaimVeth),
+        StartStage::Required(StartStep::FindOwner),
     ]
 }
 
 /// Returns the stages after the identification.
-pub(crate) fn plan_for_owner(has_namespace: bool, saved: Option<SavedContainer>) -> Vec<Stage> {
-    let adopt = Stage::Required(StartStep::Adopt { saved });
+pub(crate) fn plan_for_owner(
+    has_namespace: bool,
+    saved: Option<SavedContainer>,
+) -> Vec<StartStage> {
+    let adopt = StartStage::Required(StartStep::Adopt { saved });
 
     let before_arrival = if has_namespace {
-        vec![adopt, Stage::Optional(StartStep::AdmitOtherInterfaces)]
+        vec![adopt, StartStage::Optional(StartStep::AdmitOtherInterfaces)]
     } else {
-        // The engine has its answer, so the delay may come too late. The container's first packets are lost then.
+        // The engine has its answer, so the delay may come too late. The container's first packets
+        // are lost then.
         vec![
-            Stage::Optional(StartStep::DelayEngine),
+            StartStage::Optional(StartStep::DelayEngine),
             adopt,
-            Stage::Optional(StartStep::WaitForEngine),
-            Stage::Optional(StartStep::ServeDns),
-            Stage::Optional(StartStep::ResumeEngine),
+            StartStage::Optional(StartStep::WaitForEngine),
+            StartStage::Optional(StartStep::ServeDns),
+            StartStage::Optional(StartStep::ResumeEngine),
         ]
     };
 
     let after_arrival = [
-        Stage::Optional(StartStep::WaitForInterfaces),
-        Stage::Optional(StartStep::ServeDns),
-        Stage::Optional(StartStep::Announce),
+        StartStage::Optional(StartStep::WaitForInterfaces),
+        StartStage::Optional(StartStep::ServeDns),
+        StartStage::Optional(StartStep::Announce),
     ];
 
     before_arrival.into_iter().chain(after_arrival).collect()

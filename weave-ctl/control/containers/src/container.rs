@@ -8,15 +8,18 @@ use std::time::Duration;
 use weave_types::Now;
 
 use crate::engine::EngineState;
-use crate::update::Assessment;
+use crate::update::ContainerAssessment;
 use crate::{
-    Action, Answer, CallId, ContainerChange, ContainerId, ContainerStatus, EndpointId, Failure,
-    FailureKind, RuleProblem, RunningContainer, SavedContainer, UpdateOutcome, UpdateStep,
+    CallAnswer, CallId, ContainerChange, ContainerId, ContainerStatus, EndpointId, FailureKind,
+    RuleProblem, RunningContainer, SavedContainer, TrackerAction, UpdateFailure, UpdateOutcome,
+    UpdateStep,
 };
 
-/// Time for which an update may go on after a further event. It may be waiting for an address for a run that has ended.
+/// Time for which an update may go on after a further event. It may be waiting for an address for a
+/// run that has ended.
 const OVERTIME: Duration = Duration::from_secs(1);
-/// Time after which a change that Docker has announced by a call is inspected, if no event has reported it.
+/// Time after which a change that Docker has announced by a call is inspected, if no event has
+/// reported it.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a container is inspected if it can change without an event.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,17 +39,17 @@ const REMOVAL: [UpdateStep; 3] = [
 ];
 
 /// What a container needs from the rest of the tracker.
-pub(crate) struct Context<'a> {
+pub(crate) struct TrackerContext<'a> {
     pub(crate) now: Now,
     /// Wall-clock time.
     pub(crate) unix_seconds: u64,
     pub(crate) engine: &'a mut EngineState,
-    pub(crate) actions: &'a mut Vec<Action>,
+    pub(crate) actions: &'a mut Vec<TrackerAction>,
 }
 
 /// What events have asked of an update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Work {
+struct RequestedWork {
     /// A run has ended.
     ends_run: bool,
     /// The container's present state has to be inspected.
@@ -57,7 +60,7 @@ struct Work {
     removes: bool,
 }
 
-impl Work {
+impl RequestedWork {
     fn is_empty(self) -> bool {
         self == Self::default()
     }
@@ -71,19 +74,19 @@ impl Work {
 }
 
 /// Update in progress.
-struct Update {
+struct ActiveUpdate {
     /// What it was begun for. That is pending again if it is cancelled.
-    work: Work,
+    work: RequestedWork,
     current: UpdateStep,
     plan: VecDeque<UpdateStep>,
     /// First failure of a step.
-    failure: Option<Failure>,
+    failure: Option<UpdateFailure>,
     /// Time at which it is cancelled, because newer events wait.
     cancel_at: Option<Now>,
 }
 
-impl Update {
-    fn on_step_failed(&mut self, failure: Failure) {
+impl ActiveUpdate {
+    fn on_step_failed(&mut self, failure: UpdateFailure) {
         match self.current {
             // The container runs anyway, and `weave doctor` reports the function that it lacks.
             UpdateStep::VerifyFiles { .. } => return,
@@ -109,7 +112,7 @@ impl Update {
 
 /// Current run of a container.
 #[derive(Default)]
-struct Run {
+struct ContainerRun {
     /// Its endpoints on weave's networks, as of the latest inspection.
     endpoints: Vec<EndpointId>,
 }
@@ -142,12 +145,13 @@ pub(crate) struct ContainerState {
     /// `None` until an inspection has found the container running.
     saved: Option<SavedContainer>,
     /// `None` unless the container runs, as far as events and inspections have told.
-    run: Option<Run>,
-    /// Whether WeaveDNS holds all queries until it knows this container, which ran when the daemon started.
+    run: Option<ContainerRun>,
+    /// Whether WeaveDNS holds all queries until it knows this container, which ran when the daemon
+    /// started.
     pub(crate) blocks_queries: bool,
 
-    pending: Work,
-    update: Option<Update>,
+    pending: RequestedWork,
+    update: Option<ActiveUpdate>,
     /// Time of the next inspection that no event asks for.
     recheck_at: Option<Now>,
     retry_delay: Duration,
@@ -156,7 +160,7 @@ pub(crate) struct ContainerState {
     idle_waiters: Vec<CallId>,
 
     rule_problem: Option<RuleProblem>,
-    failure: Option<Failure>,
+    failure: Option<UpdateFailure>,
 }
 
 impl ContainerState {
@@ -166,7 +170,7 @@ impl ContainerState {
             saved,
             run: None,
             blocks_queries: false,
-            pending: Work::default(),
+            pending: RequestedWork::default(),
             update: None,
             recheck_at: None,
             retry_delay: RECHECK_INTERVAL,
@@ -207,7 +211,7 @@ impl ContainerState {
         lost_events.chain(cancellation).chain(self.recheck_at).min()
     }
 
-    pub(crate) fn on_change(&mut self, change: ContainerChange, context: &mut Context<'_>) {
+    pub(crate) fn on_change(&mut self, change: ContainerChange, context: &mut TrackerContext<'_>) {
         match change {
             ContainerChange::Started => self.on_started(),
             ContainerChange::Died => self.on_died(),
@@ -254,8 +258,8 @@ impl ContainerState {
     }
 
     fn on_died(&mut self) {
-        // Docker takes a container's endpoints before it reports its end. If they are still there, the event may be about
-        // an earlier run, and this one must keep its names.
+        // Docker takes a container's endpoints before it reports its end. If they are still there,
+        // the event may be about an earlier run, and this one must keep its names.
         if self
             .run
             .as_ref()
@@ -278,7 +282,7 @@ impl ContainerState {
     }
 
     /// Takes the container out of the DNS answers if the signal stops it.
-    fn on_signal(&mut self, signal: i32, context: &mut Context<'_>) {
+    fn on_signal(&mut self, signal: i32, context: &mut TrackerContext<'_>) {
         let Some(mut saved) = self
             .saved
             .clone()
@@ -317,15 +321,15 @@ impl ContainerState {
     }
 
     /// Cancels the update in progress, and leaves its work to the next one.
-    pub(crate) fn cancel_update(&mut self, actions: &mut Vec<Action>) {
+    pub(crate) fn cancel_update(&mut self, actions: &mut Vec<TrackerAction>) {
         if let Some(update) = self.update.take() {
             self.pending.merge(update.work);
-            actions.push(Action::EndUpdate(self.id.clone()));
+            actions.push(TrackerAction::EndUpdate(self.id.clone()));
         }
     }
 
     /// Does all that is due after an event or at a deadline.
-    pub(crate) fn advance(&mut self, context: &mut Context<'_>) {
+    pub(crate) fn advance(&mut self, context: &mut TrackerContext<'_>) {
         let now = context.now;
 
         if self
@@ -366,7 +370,7 @@ impl ContainerState {
         self.answer_waiters(context.actions);
     }
 
-    fn answer_waiters(&mut self, actions: &mut Vec<Action>) {
+    fn answer_waiters(&mut self, actions: &mut Vec<TrackerAction>) {
         let is_updating_start = self
             .update
             .as_ref()
@@ -377,23 +381,23 @@ impl ContainerState {
             !is_starting && client.has_seen_start && client.confirmed_at.is_some()
         });
         for client in served {
-            actions.push(Action::Answer {
+            actions.push(TrackerAction::Answer {
                 call: client.call,
-                answer: Answer::Attachment(client.failure.map_or(Ok(()), Err)),
+                answer: CallAnswer::Attachment(client.failure.map_or(Ok(()), Err)),
             });
         }
 
         if self.is_idle() {
             for call in self.idle_waiters.drain(..) {
-                actions.push(Action::Answer {
+                actions.push(TrackerAction::Answer {
                     call,
-                    answer: Answer::Done,
+                    answer: CallAnswer::Done,
                 });
             }
         }
     }
 
-    fn begin_update(&mut self, context: &mut Context<'_>) {
+    fn begin_update(&mut self, context: &mut TrackerContext<'_>) {
         let work = std::mem::take(&mut self.pending);
         let mut plan = VecDeque::new();
 
@@ -416,7 +420,7 @@ impl ContainerState {
         };
 
         self.request(current.clone(), context);
-        self.update = Some(Update {
+        self.update = Some(ActiveUpdate {
             work,
             current,
             plan,
@@ -425,14 +429,14 @@ impl ContainerState {
         });
     }
 
-    fn request(&self, step: UpdateStep, context: &mut Context<'_>) {
-        context.actions.push(Action::Update {
+    fn request(&self, step: UpdateStep, context: &mut TrackerContext<'_>) {
+        context.actions.push(TrackerAction::Update {
             container: self.id.clone(),
             step,
         });
     }
 
-    pub(crate) fn on_outcome(&mut self, outcome: UpdateOutcome, context: &mut Context<'_>) {
+    pub(crate) fn on_outcome(&mut self, outcome: UpdateOutcome, context: &mut TrackerContext<'_>) {
         let Some(mut update) = self.update.take() else {
             return;
         };
@@ -443,7 +447,8 @@ impl ContainerState {
             _ => {
                 self.evaluate(&mut update, outcome, context);
 
-                // The end of a container explains any failure, and Docker reports it only after a while.
+                // The end of a container explains any failure, and Docker reports it only after a
+                // while.
                 if update.plan.is_empty() && update.failure.is_some() {
                     update.plan.push_back(UpdateStep::CheckRun);
                 }
@@ -460,7 +465,12 @@ impl ContainerState {
         }
     }
 
-    fn evaluate(&mut self, update: &mut Update, outcome: UpdateOutcome, context: &mut Context<'_>) {
+    fn evaluate(
+        &mut self,
+        update: &mut ActiveUpdate,
+        outcome: UpdateOutcome,
+        context: &mut TrackerContext<'_>,
+    ) {
         match outcome {
             UpdateOutcome::Running(container) => {
                 let plan = self.on_inspected(&container, context);
@@ -495,14 +505,15 @@ impl ContainerState {
     fn on_inspected(
         &mut self,
         container: &RunningContainer,
-        context: &mut Context<'_>,
+        context: &mut TrackerContext<'_>,
     ) -> Vec<UpdateStep> {
         let mut saved = self.saved_for(container, context.unix_seconds);
         context.engine.note_directory(saved.directory.as_deref());
         self.set_readiness(container.is_unready, &saved, context);
 
         let Some(network) = &container.network else {
-            // The process has ended. If the next run has to be restricted, it must not depend on Docker's events.
+            // The process has ended. If the next run has to be restricted, it must not depend on
+            // Docker's events.
             if saved.restricted_pid.is_some() {
                 self.expect_event(context.now);
             }
@@ -516,19 +527,21 @@ impl ContainerState {
 
         if !self.pending.ends_run {
             let endpoints = network.endpoints.clone();
-            self.run = Some(Run { endpoints });
+            self.run = Some(ContainerRun { endpoints });
         }
 
-        let assessment = Assessment::new(container, network, &saved);
+        let assessment = ContainerAssessment::new(container, network, &saved);
         let plan = assessment.plan(context.engine);
         self.show_rule_problem(assessment.problem(), context);
 
-        // Docker has no event for `weave attach` or `weave detach`, which end the first state. A kill may fail.
+        // Docker has no event for `weave attach` or `weave detach`, which end the first state. A
+        // kill may fail.
         if assessment.is_cut_off() || container.obstacle.is_some() {
             self.recheck_by(context.now + RECHECK_INTERVAL);
         }
 
-        // Until the interfaces are really closed, the next inspection must find that it has to close them.
+        // Until the interfaces are really closed, the next inspection must find that it has to
+        // close them.
         if !assessment.needs_closing {
             saved.restricted_pid = assessment.is_cut_off().then_some(container.pid);
         }
@@ -537,7 +550,8 @@ impl ContainerState {
         plan
     }
 
-    /// Returns the facts to save about a running container, with what carries over from earlier inspections.
+    /// Returns the facts to save about a running container, with what carries over from earlier
+    /// inspections.
     fn saved_for(&self, container: &RunningContainer, unix_seconds: u64) -> SavedContainer {
         let earlier = self.saved.clone().unwrap_or_default();
         let is_same_run = earlier.pid == Some(container.pid);
@@ -553,25 +567,26 @@ impl ContainerState {
         }
     }
 
-    /// Tells WeaveDNS whether the container is ready. One that has got its stop signal is not, unless it survives that.
+    /// Tells WeaveDNS whether the container is ready. One that has got its stop signal is not,
+    /// unless it survives that.
     fn set_readiness(
         &mut self,
         is_unready: bool,
         saved: &SavedContainer,
-        context: &mut Context<'_>,
+        context: &mut TrackerContext<'_>,
     ) {
         let remaining = saved.remaining_stop_time(context.unix_seconds);
         if let Some(remaining) = remaining {
             self.recheck_by(context.now + remaining.min(MAX_RETRY_DELAY));
         }
 
-        context.actions.push(Action::SetReady {
+        context.actions.push(TrackerAction::SetReady {
             container: self.id.clone(),
             is_ready: !is_unready && remaining.is_none(),
         });
     }
 
-    fn on_step_done(&mut self, step: &UpdateStep, context: &mut Context<'_>) {
+    fn on_step_done(&mut self, step: &UpdateStep, context: &mut TrackerContext<'_>) {
         match step {
             UpdateStep::CloseInterfaces => {
                 let closed = self.saved.clone().map(|saved| SavedContainer {
@@ -603,16 +618,18 @@ impl ContainerState {
         }
     }
 
-    fn on_run_checked(&mut self, now: Now, update: &mut Update, outcome: &UpdateOutcome) {
+    fn on_run_checked(&mut self, now: Now, update: &mut ActiveUpdate, outcome: &UpdateOutcome) {
         match outcome {
             UpdateOutcome::Stopped => {
                 update.failure = None;
 
-                // The failed steps may have been meant to clean up after the run, or a new run may have begun.
+                // The failed steps may have been meant to clean up after the run, or a new run may
+                // have begun.
                 self.expect_event(now);
             }
             UpdateOutcome::Done if update.has_stranded_start() => {
-                // A client that waits is told of the failure, so Docker must not start the container behind its back.
+                // A client that waits is told of the failure, so Docker must not start the
+                // container behind its back.
                 let prevents_restart = !self.clients.is_empty();
                 update.plan.push_back(UpdateStep::Kill { prevents_restart });
             }
@@ -620,8 +637,10 @@ impl ContainerState {
         }
     }
 
-    fn finish(&mut self, update: Update, context: &mut Context<'_>) {
-        context.actions.push(Action::EndUpdate(self.id.clone()));
+    fn finish(&mut self, update: ActiveUpdate, context: &mut TrackerContext<'_>) {
+        context
+            .actions
+            .push(TrackerAction::EndUpdate(self.id.clone()));
 
         let Some(failure) = update.failure else {
             if update.work.inspects {
@@ -652,37 +671,41 @@ impl ContainerState {
         self.show_failure(Some(failure), context);
     }
 
-    fn save(&mut self, saved: Option<SavedContainer>, context: &mut Context<'_>) {
+    fn save(&mut self, saved: Option<SavedContainer>, context: &mut TrackerContext<'_>) {
         if self.saved == saved {
             return;
         }
 
         self.saved.clone_from(&saved);
-        context.actions.push(Action::Save {
+        context.actions.push(TrackerAction::Save {
             container: self.id.clone(),
             saved,
         });
     }
 
-    fn show_rule_problem(&mut self, problem: Option<RuleProblem>, context: &mut Context<'_>) {
+    fn show_rule_problem(
+        &mut self,
+        problem: Option<RuleProblem>,
+        context: &mut TrackerContext<'_>,
+    ) {
         if self.rule_problem == problem {
             return;
         }
 
         self.rule_problem.clone_from(&problem);
-        context.actions.push(Action::ShowRuleProblem {
+        context.actions.push(TrackerAction::ShowRuleProblem {
             container: self.id.clone(),
             problem,
         });
     }
 
-    fn show_failure(&mut self, failure: Option<Failure>, context: &mut Context<'_>) {
+    fn show_failure(&mut self, failure: Option<UpdateFailure>, context: &mut TrackerContext<'_>) {
         if self.failure == failure {
             return;
         }
 
         self.failure.clone_from(&failure);
-        context.actions.push(Action::ShowFailure {
+        context.actions.push(TrackerAction::ShowFailure {
             container: self.id.clone(),
             failure,
         });

@@ -1,4 +1,5 @@
-//! What the tracker knows about the engine as a whole, and the polling that makes up for missing events.
+//! What the tracker knows about the engine as a whole, and the polling that makes up for missing
+//! events.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,19 +9,20 @@ use weave_types::{Now, next_multiple};
 
 use crate::saved::data_root;
 
-/// Interval at which the list of containers is compared with the tracker's state, to find lost events.
+/// Interval at which the list of containers is compared with the tracker's state, to find lost
+/// events.
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which the engine's files are checked while its API is silent.
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Recurring request, of which at most one is in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Poll {
+pub(crate) enum EnginePoll {
     DueAt(Now),
     InProgress,
 }
 
-impl Poll {
+impl EnginePoll {
     pub(crate) fn deadline(self) -> Option<Now> {
         match self {
             Self::DueAt(time) => Some(time),
@@ -41,16 +43,18 @@ impl Poll {
 
 /// State of the engine.
 pub(crate) struct EngineState {
-    /// Whether the engine sends events. While it starts it doesn't, but it already starts containers.
+    /// Whether the engine sends events. While it starts it doesn't, but it already starts
+    /// containers.
     pub(crate) is_connected: bool,
     /// Whether the engine's files have been found to agree with its API since it connected.
     pub(crate) is_verified: bool,
-    /// Whether a container has joined without being identified, so that the next list has to update all of them.
+    /// Whether a container has joined without being identified, so that the next list has to update
+    /// all of them.
     pub(crate) has_unidentified_start: bool,
     /// Data directories in which the engine has kept containers.
     pub(crate) data_roots: BTreeSet<PathBuf>,
-    pub(crate) list: Poll,
-    pub(crate) scan: Poll,
+    pub(crate) list: EnginePoll,
+    pub(crate) scan: EnginePoll,
 }
 
 impl EngineState {
@@ -60,8 +64,8 @@ impl EngineState {
             is_verified: false,
             has_unidentified_start: false,
             data_roots: BTreeSet::new(),
-            list: Poll::DueAt(now),
-            scan: Poll::DueAt(now + SCAN_INTERVAL),
+            list: EnginePoll::DueAt(now),
+            scan: EnginePoll::DueAt(now + SCAN_INTERVAL),
         }
     }
 
@@ -69,8 +73,8 @@ impl EngineState {
         self.is_connected = true;
 
         // Containers may have been removed while no events arrived.
-        if self.list != Poll::InProgress {
-            self.list = Poll::DueAt(now);
+        if self.list != EnginePoll::InProgress {
+            self.list = EnginePoll::DueAt(now);
         }
     }
 
@@ -80,11 +84,11 @@ impl EngineState {
     }
 
     pub(crate) fn on_listed(&mut self, now: Now) {
-        self.list = Poll::DueAt(next_multiple(now, LIST_INTERVAL));
+        self.list = EnginePoll::DueAt(next_multiple(now, LIST_INTERVAL));
     }
 
     pub(crate) fn on_scanned(&mut self, now: Now) {
-        self.scan = Poll::DueAt(now + SCAN_INTERVAL);
+        self.scan = EnginePoll::DueAt(now + SCAN_INTERVAL);
     }
 
     /// Remembers the data directory that contains the directory of a container.

@@ -6,7 +6,7 @@ use crate::{AddressRequest, CallId, ContainerId, EndpointId, StartOutcome, Updat
 
 /// Something that the tracker has to know.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum TrackerEvent {
     /// The engine sends events from now on, and runs these containers.
     EngineConnected { running: BTreeSet<ContainerId> },
     /// The stream of events has ended.
@@ -18,19 +18,23 @@ pub enum Event {
         id: ContainerId,
         change: ContainerChange,
     },
-    /// Result of [`Action::ListContainers`](crate::Action::ListContainers); `None` if the engine did not answer.
+    /// Result of [`Action::ListContainers`](crate::Action::ListContainers); `None` if the engine
+    /// did not answer.
     Listed(Option<ContainerList>),
-    /// Result of [`Action::ScanFiles`](crate::Action::ScanFiles): the running containers whose files have changed.
+    /// Result of [`Action::ScanFiles`](crate::Action::ScanFiles): the running containers whose
+    /// files have changed.
     FilesScanned(Vec<ContainerId>),
 
     /// Docker's call `Join`, which is answered by [`Answer::Join`](crate::Answer::Join).
     Join { call: CallId, request: JoinRequest },
-    /// Docker's call `RequestAddress` for an endpoint on a named network. It is answered like `Join`.
+    /// Docker's call `RequestAddress` for an endpoint on a named network. It is answered like
+    /// `Join`.
     RequestAddress {
         call: CallId,
         request: AddressRequest,
     },
-    /// Docker's call `EndpointOperInfo`. It cannot be refused, but since Docker 28 the first process waits for it.
+    /// Docker's call `EndpointOperInfo`. It cannot be refused, but since Docker 28 the first
+    /// process waits for it.
     EndpointInfo { call: CallId, endpoint: EndpointId },
     /// Docker has taken an endpoint out of its container, or has deleted it.
     EndpointLeft(EndpointId),
@@ -74,7 +78,8 @@ pub enum Event {
     Stopping,
     /// Asks for an answer as soon as no start needs this daemon.
     AwaitStarts(CallId),
-    /// The time of [`ContainerTracker::next_deadline`](crate::ContainerTracker::next_deadline) has come.
+    /// The time of [`ContainerTracker::next_deadline`](crate::ContainerTracker::next_deadline) has
+    /// come.
     Timeout,
 }
 

@@ -1,6 +1,8 @@
-//! Settings with which a container gets around all rules that weave could give it (control.md 6.11).
+//! Settings with which a container gets around all rules that weave could give it (control.md
+//! 6.11).
 
-/// Reason why a container with the label `weave.egress` must not run. The text tells the user what to change.
+/// Reason why a container with the label `weave.egress` must not run. The text tells the user what
+/// to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SandboxObstacle {
     #[error(
@@ -27,8 +29,8 @@ pub enum SandboxObstacle {
          without --pid"
     )]
     SharedProcesses,
-    /// Name of the OCI runtime. gVisor and virtual machines have their own network stacks, which skip the rules inside the
-    /// container's namespace.
+    /// Name of the OCI runtime. gVisor and virtual machines have their own network stacks, which
+    /// skip the rules inside the container's namespace.
     #[error(
         "weave cannot apply the label weave.egress under the runtime {0:?}: create the container with --runtime=runc"
     )]

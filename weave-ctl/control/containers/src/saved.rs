@@ -1,8 +1,8 @@
 //! What the daemon saves about a container, from its first inspection until its removal.
 //!
-//! While the engine starts and restarts its containers, its API is silent. It does write the description of each
-//! container to that container's directory, but without the image. So the directory and the image are saved from an earlier
-//! answer of the API.
+//! While the engine starts and restarts its containers, its API is silent. It does write the
+//! description of each container to that container's directory, but without the image. So the
+//! directory and the image are saved from an earlier answer of the API.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,8 +15,8 @@ const STOP_MARGIN: Duration = Duration::from_secs(120);
 
 /// SIGINT, SIGKILL and SIGTERM, which stop a container whatever its own stop signal is.
 ///
-/// Docker's event for `docker stop --signal` is the same as for `docker kill --signal`, so only the signal tells the
-/// intent. SIGQUIT is not listed, because it asks Java for a thread dump.
+/// Docker's event for `docker stop --signal` is the same as for `docker kill --signal`, so only the
+/// signal tells the intent. SIGQUIT is not listed, because it asks Java for a thread dump.
 const TERMINATION_SIGNALS: [i32; 3] = [2, 9, 15];
 
 /// Settings that an image passes on to its containers, in the format of `GET /images/ID/json`.
@@ -48,7 +48,8 @@ pub struct SavedContainer {
     pub image: Option<ImageConfig>,
     /// Main process of the latest run.
     pub(crate) pid: Option<u32>,
-    /// Main process of the latest run in which the container was cut off; `None` once that was lifted.
+    /// Main process of the latest run in which the container was cut off; `None` once that was
+    /// lifted.
     pub(crate) restricted_pid: Option<u32>,
     #[serde(flatten)]
     pub(crate) stop: StopSettings,
@@ -64,7 +65,8 @@ impl StopSettings {
 }
 
 impl SavedContainer {
-    /// Returns how much longer the container counts as stopping; `None` if it got no stop signal, or has ignored it.
+    /// Returns how much longer the container counts as stopping; `None` if it got no stop signal,
+    /// or has ignored it.
     pub(crate) fn remaining_stop_time(&self, unix_seconds: u64) -> Option<Duration> {
         let elapsed = Duration::from_secs(unix_seconds.abs_diff(self.signalled?));
         let limit = Duration::from_secs(self.stop.stop_timeout).saturating_add(STOP_MARGIN);
@@ -74,7 +76,8 @@ impl SavedContainer {
             .filter(|remaining| !remaining.is_zero())
     }
 
-    /// Returns whether an earlier run was restricted until its end, and the run of `pid` has not been inspected yet.
+    /// Returns whether an earlier run was restricted until its end, and the run of `pid` has not
+    /// been inspected yet.
     pub(crate) fn passes_restriction_to(&self, pid: u32) -> bool {
         self.restricted_pid
             .is_some_and(|restricted| restricted != pid)

@@ -1,8 +1,9 @@
-//! The start of an endpoint: all that has to happen between Docker's call `Join` and the container's first packet
-//! (control.md 6.9).
+//! The start of an endpoint: all that has to happen between Docker's call `Join` and the
+//! container's first packet (control.md 6.9).
 //!
-//! `Join` is the last call that can refuse a container, but Docker adds its own interfaces only afterwards. How weave gets
-//! ahead of those depends on the engine's [`StartOrder`]. Named networks have no such call, and their own plans (`adoption`).
+//! `Join` is the last call that can refuse a container, but Docker adds its own interfaces only
+//! afterwards. How weave gets ahead of those depends on the engine's [`StartOrder`]. Named networks
+//! have no such call, and their own plans (`adoption`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -12,25 +13,29 @@ use weave_types::Now;
 
 use crate::engine::EngineState;
 use crate::{
-    Action, AddressRequest, Admission, Answer, CallId, ContainerId, EndpointId, JoinRequest,
-    Refusal, SandboxObstacle, SavedContainer, StartingContainer, adoption,
+    AddressRequest, CallAnswer, CallId, ContainerId, EndpointId, JoinAdmission, JoinRequest,
+    SandboxObstacle, SavedContainer, StartRefusal, StartingContainer, TrackerAction, adoption,
 };
 
 /// Time after which Docker is taken to have abandoned a start.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Step of a start. Unless noted otherwise, its outcome is [`StartOutcome::Done`] or [`StartOutcome::Failed`].
+/// Step of a start. Unless noted otherwise, its outcome is [`StartOutcome::Done`] or
+/// [`StartOutcome::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartStep {
-    /// Finds the container in the engine's files, because the API doesn't describe one that is starting.
+    /// Finds the container in the engine's files, because the API doesn't describe one that is
+    /// starting.
     ///
     /// Succeeds with [`StartOutcome::Identified`].
     Identify {
         data_roots: BTreeSet<PathBuf>,
     },
-    /// Asks the API whether any stopped container is a sandbox. Succeeds with [`StartOutcome::StoppedSandboxes`].
+    /// Asks the API whether any stopped container is a sandbox. Succeeds with
+    /// [`StartOutcome::StoppedSandboxes`].
     ListStopped,
-    /// Gives the port the labels and the bandwidth limit of its container, and waits until they are enforced.
+    /// Gives the port the labels and the bandwidth limit of its container, and waits until they are
+    /// enforced.
     ///
     /// Without `saved`, the image comes from the API. Succeeds with [`StartOutcome::Labelled`].
     Label {
@@ -38,15 +43,18 @@ pub enum StartStep {
     },
     /// Closes all interfaces inside the container that have no filter yet.
     Guard,
-    /// Makes the engine wait when it opens the file for the namespace, until [`Self::ResumeEngine`] or the daemon's end.
+    /// Makes the engine wait when it opens the file for the namespace, until [`Self::ResumeEngine`]
+    /// or the daemon's end.
     DelayEngine,
-    /// Renames the container's end of the interface, so that the start fails unless [`Self::RevealInterface`] follows.
+    /// Renames the container's end of the interface, so that the start fails unless
+    /// [`Self::RevealInterface`] follows.
     HideInterface,
     /// Waits until the engine has run into [`Self::DelayEngine`].
     WaitForEngine,
     /// Filters the interfaces that Docker has created for the container, but not yet moved into it.
     FilterPendingInterfaces,
-    /// Redirects the container's DNS queries to WeaveDNS, which holds them until an update describes the container.
+    /// Redirects the container's DNS queries to WeaveDNS, which holds them until an update
+    /// describes the container.
     ServeDns,
     RevealInterface,
     ResumeEngine,
@@ -57,13 +65,16 @@ pub enum StartStep {
     /// Filters the container's interface on `docker_gwbridge`, and completes its hosts file.
     Configure,
 
-    /// Waits until no other endpoint of the named network looks for its veth, and makes Docker's bridge a closed gateway.
+    /// Waits until no other endpoint of the named network looks for its veth, and makes Docker's
+    /// bridge a closed gateway.
     OpenGateway,
-    /// Finds the network's containers that have a namespace, but don't run yet. Succeeds with [`StartOutcome::Starting`].
+    /// Finds the network's containers that have a namespace, but don't run yet. Succeeds with
+    /// [`StartOutcome::Starting`].
     FindStarting {
         data_roots: BTreeSet<PathBuf>,
     },
-    /// Finds those that Docker is starting without a namespace. Succeeds with [`StartOutcome::Hidden`].
+    /// Finds those that Docker is starting without a namespace. Succeeds with
+    /// [`StartOutcome::Hidden`].
     ///
     /// Without the API, each stopped container with a restart policy counts.
     FindHidden {
@@ -73,11 +84,13 @@ pub enum StartStep {
     GuardStarting,
     /// Redirects the DNS queries of all those containers.
     ServeStarting,
-    /// Waits for the next veth on Docker's bridge, and sets it down. Docker 28 waits briefly for it to come up.
+    /// Waits for the next veth on Docker's bridge, and sets it down. Docker 28 waits briefly for it
+    /// to come up.
     ClaimVeth,
     /// Finds the container that gets the veth. Succeeds with [`StartOutcome::Identified`].
     FindOwner,
-    /// Moves the veth to the weave bridge, gives it its container's labels and limit, and sets it up once they are enforced.
+    /// Moves the veth to the weave bridge, gives it its container's labels and limit, and sets it
+    /// up once they are enforced.
     Adopt {
         saved: Option<SavedContainer>,
     },
@@ -129,11 +142,13 @@ pub enum Restriction {
 /// Order in which the engine builds the network of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartOrder {
-    /// The namespace exists at `Join`, so it can get a guard at once. After the last interface the engine calls
-    /// `EndpointOperInfo`. Docker 28 and later start all containers like this, and all engines connect running ones so.
+    /// The namespace exists at `Join`, so it can get a guard at once. After the last interface the
+    /// engine calls `EndpointOperInfo`. Docker 28 and later start all containers like this, and all
+    /// engines connect running ones so.
     NamespaceFirst,
-    /// Older engines create all interfaces on the host, then the namespace, and move the interfaces there without another
-    /// call. They are stopped when they open the file on which they mount the namespace.
+    /// Older engines create all interfaces on the host, then the namespace, and move the interfaces
+    /// there without another call. They are stopped when they open the file on which they mount the
+    /// namespace.
     InterfacesFirst,
     /// Docker makes the interface itself, in either order, and calls only its IPAM driver.
     Bridge,
@@ -141,7 +156,7 @@ enum StartOrder {
 
 /// Entry in the plan of a start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum StartStage {
     /// A step without which a restricted container would be open. The start fails with it.
     Required(StartStep),
     /// A step that the container can do without. The next update repeats it, and reports a failure.
@@ -151,7 +166,7 @@ pub(crate) enum Stage {
 }
 
 /// Start of one endpoint.
-pub(crate) struct Start {
+pub(crate) struct EndpointStart {
     endpoint: EndpointId,
     /// The call `Join`, until it is answered.
     join_call: Option<CallId>,
@@ -164,12 +179,12 @@ pub(crate) struct Start {
     host_has_rules: bool,
     has_multicast_route: bool,
     /// Stage in progress; `None` once the start is over.
-    current: Option<Stage>,
-    plan: VecDeque<Stage>,
+    current: Option<StartStage>,
+    plan: VecDeque<StartStage>,
     deadline: Now,
 }
 
-impl Start {
+impl EndpointStart {
     fn new(now: Now, endpoint: EndpointId) -> Self {
         Self {
             endpoint,
@@ -186,15 +201,16 @@ impl Start {
         }
     }
 
-    /// Begins with the call `Join`. Without `data_roots` the daemon follows no engine, and cannot identify the container.
+    /// Begins with the call `Join`. Without `data_roots` the daemon follows no engine, and cannot
+    /// identify the container.
     pub(crate) fn join(
         now: Now,
         call: CallId,
         request: &JoinRequest,
         data_roots: Option<&BTreeSet<PathBuf>>,
-        actions: &mut Vec<Action>,
+        actions: &mut Vec<TrackerAction>,
     ) -> Self {
-        actions.push(Action::BeginStart(request.clone()));
+        actions.push(TrackerAction::BeginStart(request.clone()));
 
         let mut start = Self::new(now, request.endpoint.clone());
         start.join_call = Some(call);
@@ -208,7 +224,7 @@ impl Start {
         match data_roots.cloned() {
             Some(data_roots) => start
                 .plan
-                .push_back(Stage::Optional(StartStep::Identify { data_roots })),
+                .push_back(StartStage::Optional(StartStep::Identify { data_roots })),
             None => start.plan_for(Restriction::Open),
         }
 
@@ -222,7 +238,7 @@ impl Start {
         call: CallId,
         request: AddressRequest,
         engine: &EngineState,
-        actions: &mut Vec<Action>,
+        actions: &mut Vec<TrackerAction>,
     ) -> Self {
         let mut start = Self::new(now, request.endpoint.clone());
         start.join_call = Some(call);
@@ -231,29 +247,30 @@ impl Start {
 
         let data_roots = engine.data_roots.clone();
         start.plan.extend([
-            Stage::Required(StartStep::OpenGateway),
-            Stage::Optional(StartStep::FindStarting { data_roots }),
+            StartStage::Required(StartStep::OpenGateway),
+            StartStage::Optional(StartStep::FindStarting { data_roots }),
         ]);
 
-        actions.push(Action::BeginAdoption(request));
+        actions.push(TrackerAction::BeginAdoption(request));
         start.advance(actions);
         start
     }
 
     /// Begins with the call `EndpointOperInfo` for an endpoint that has started before.
     ///
-    /// Docker repeats that call whenever the container joins another network, which may be one of its own.
+    /// Docker repeats that call whenever the container joins another network, which may be one of
+    /// its own.
     pub(crate) fn revisit(
         now: Now,
         call: CallId,
         endpoint: EndpointId,
-        actions: &mut Vec<Action>,
+        actions: &mut Vec<TrackerAction>,
     ) -> Self {
         let mut start = Self::new(now, endpoint);
         start.info_calls.push(call);
         start
             .plan
-            .push_back(Stage::Optional(StartStep::AdmitOtherInterfaces));
+            .push_back(StartStage::Optional(StartStep::AdmitOtherInterfaces));
 
         start.advance(actions);
         start
@@ -285,8 +302,9 @@ impl Start {
         self.deadline
     }
 
-    pub(crate) fn on_info_call(&mut self, call: CallId, actions: &mut Vec<Action>) {
-        // An older engine makes this call before it creates the namespace, so there is nothing to wait for.
+    pub(crate) fn on_info_call(&mut self, call: CallId, actions: &mut Vec<TrackerAction>) {
+        // An older engine makes this call before it creates the namespace, so there is nothing to
+        // wait for.
         if self.order == StartOrder::InterfacesFirst {
             actions.push(done(call));
             return;
@@ -294,13 +312,13 @@ impl Start {
 
         self.info_calls.push(call);
 
-        if self.current == Some(Stage::AwaitInfoCall) {
+        if self.current == Some(StartStage::AwaitInfoCall) {
             self.advance(actions);
             return;
         }
 
         // The step in progress may have missed the interface that this call announces.
-        let admit = Stage::Optional(StartStep::AdmitOtherInterfaces);
+        let admit = StartStage::Optional(StartStep::AdmitOtherInterfaces);
         if !self.plan.contains(&admit) {
             self.plan.push_back(admit);
         }
@@ -312,7 +330,7 @@ impl Start {
         outcome: StartOutcome,
         saved: Option<&SavedContainer>,
         engine: &EngineState,
-        actions: &mut Vec<Action>,
+        actions: &mut Vec<TrackerAction>,
     ) {
         let Some(stage) = self.current.take() else {
             return;
@@ -327,13 +345,13 @@ impl Start {
     }
 
     /// Ends the start, and refuses the container if that is still possible.
-    pub(crate) fn abort(&mut self, refusal: Refusal, actions: &mut Vec<Action>) {
+    pub(crate) fn abort(&mut self, refusal: StartRefusal, actions: &mut Vec<TrackerAction>) {
         match self.join_call.take() {
-            Some(call) => actions.push(Action::Answer {
+            Some(call) => actions.push(TrackerAction::Answer {
                 call,
-                answer: Answer::Join(Err(refusal)),
+                answer: CallAnswer::Join(Err(refusal)),
             }),
-            None if refusal == Refusal::Abandoned => {}
+            None if refusal == StartRefusal::Abandoned => {}
             None => {
                 tracing::warn!(error = %refusal, endpoint = %self.endpoint, "a container will fail to start")
             }
@@ -346,33 +364,33 @@ impl Start {
     /// Extends the plan by what follows from the outcome of a stage.
     fn evaluate(
         &mut self,
-        stage: Stage,
+        stage: StartStage,
         outcome: StartOutcome,
         saved: Option<&SavedContainer>,
         engine: &EngineState,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), StartRefusal> {
         match (stage, outcome) {
             (_, StartOutcome::Identified(container)) => self.on_identified(container, saved)?,
             (_, StartOutcome::StoppedSandboxes(true)) => {
-                return Err(Refusal::Unconfined(self.identify_error.clone()));
+                return Err(StartRefusal::Unconfined(self.identify_error.clone()));
             }
             // The container's first update adopts the veth, by what the API says.
             (_, StartOutcome::StoppedSandboxes(false)) if self.order == StartOrder::Bridge => {
-                self.plan.push_back(Stage::AnswerJoin);
+                self.plan.push_back(StartStage::AnswerJoin);
             }
             (_, StartOutcome::StoppedSandboxes(false)) => self.plan_without_labels(),
             (_, StartOutcome::Starting(containers)) => {
                 self.on_found_starting(&containers, engine)?
             }
             (_, StartOutcome::Hidden(containers)) => adoption::check_hidden(&containers)?,
-            (Stage::Required(StartStep::OpenGateway), StartOutcome::Failed(error)) => {
-                return Err(Refusal::NoGateway(error));
+            (StartStage::Required(StartStep::OpenGateway), StartOutcome::Failed(error)) => {
+                return Err(StartRefusal::NoGateway(error));
             }
             (_, StartOutcome::Labelled(restriction)) => self.plan_for(restriction),
-            (Stage::Required(_), StartOutcome::Failed(error)) => {
+            (StartStage::Required(_), StartOutcome::Failed(error)) => {
                 return Err(self.refusal_for(error));
             }
-            (Stage::Optional(step), StartOutcome::Failed(error)) => {
+            (StartStage::Optional(step), StartOutcome::Failed(error)) => {
                 self.on_failure(&step, error)?
             }
             _ => {}
@@ -385,17 +403,19 @@ impl Start {
         &mut self,
         containers: &[StartingContainer],
         engine: &EngineState,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), StartRefusal> {
         adoption::check_visible(containers)?;
 
         // A namespace shows nothing on an older engine: it may be that of an earlier request.
-        let is_asker_visible = containers
+        let is_requester_visible = containers
             .iter()
             .any(|container| container.gets_namespace_first);
-        if !is_asker_visible {
+        if !is_requester_visible {
             let is_api_serving = engine.is_connected;
             self.plan
-                .push_back(Stage::Required(StartStep::FindHidden { is_api_serving }));
+                .push_back(StartStage::Required(StartStep::FindHidden {
+                    is_api_serving,
+                }));
         }
 
         self.plan.extend(adoption::plan_for_answer());
@@ -406,10 +426,10 @@ impl Start {
         &mut self,
         container: JoiningContainer,
         saved: Option<&SavedContainer>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), StartRefusal> {
         if let Some(obstacle) = container.obstacle.clone() {
             self.container = Some(container);
-            return Err(Refusal::Obstacle(obstacle));
+            return Err(StartRefusal::Obstacle(obstacle));
         }
 
         if self.order == StartOrder::Bridge {
@@ -426,33 +446,40 @@ impl Start {
         }
         self.container = Some(container);
 
-        // Even a host without rules labels the port. It may get its first policy or sandbox at any moment, which closes
-        // each port without labels.
+        // Even a host without rules labels the port. It may get its first policy or sandbox at any
+        // moment, which closes each port without labels.
         let saved = saved.cloned();
         self.plan
-            .push_back(Stage::Optional(StartStep::Label { saved }));
+            .push_back(StartStage::Optional(StartStep::Label { saved }));
 
         Ok(())
     }
 
-    fn on_failure(&mut self, step: &StartStep, error: String) -> Result<(), Refusal> {
+    fn on_failure(&mut self, step: &StartStep, error: String) -> Result<(), StartRefusal> {
         match step {
-            // Without its namespace, nothing could close the other interfaces of a restricted container.
+            // Without its namespace, nothing could close the other interfaces of a restricted
+            // container.
             StartStep::FindStarting { .. } if self.host_has_rules => {
-                return Err(Refusal::Unprotected(error));
+                return Err(StartRefusal::Unprotected(error));
             }
             StartStep::Identify { .. } | StartStep::FindStarting { .. } => {
                 self.identify_error = error;
-                self.plan.push_back(Stage::Optional(StartStep::ListStopped));
+                self.plan
+                    .push_back(StartStage::Optional(StartStep::ListStopped));
             }
-            StartStep::ListStopped => return Err(Refusal::UnknownLabels),
-            StartStep::Label { .. } if self.is_sandbox() => return Err(Refusal::Unconfined(error)),
-            StartStep::Label { .. } if self.has_rate() => return Err(Refusal::Unlimited(error)),
+            StartStep::ListStopped => return Err(StartRefusal::UnknownLabels),
+            StartStep::Label { .. } if self.is_sandbox() => {
+                return Err(StartRefusal::Unconfined(error));
+            }
+            StartStep::Label { .. } if self.has_rate() => {
+                return Err(StartRefusal::Unlimited(error));
+            }
             StartStep::Label { .. } => {
                 self.identify_error = error;
                 self.plan_without_labels();
             }
-            // Nothing waits for the daemon then, so the steps up to the engine's resumption are pointless.
+            // Nothing waits for the daemon then, so the steps up to the engine's resumption are
+            // pointless.
             StartStep::DelayEngine => self.plan.retain(|stage| !is_part_of_delay(stage)),
             _ => {
                 tracing::info!(%error, endpoint = %self.endpoint, ?step, "a container starts without a step")
@@ -474,15 +501,16 @@ impl Start {
             .is_some_and(|container| container.has_rate)
     }
 
-    fn refusal_for(&self, error: String) -> Refusal {
+    fn refusal_for(&self, error: String) -> StartRefusal {
         if self.is_sandbox() {
-            Refusal::Unconfined(error)
+            StartRefusal::Unconfined(error)
         } else {
-            Refusal::Unprotected(error)
+            StartRefusal::Unprotected(error)
         }
     }
 
-    /// Plans the start of a container that is no sandbox, and whose port stays without labels until its first update.
+    /// Plans the start of a container that is no sandbox, and whose port stays without labels until
+    /// its first update.
     fn plan_without_labels(&mut self) {
         if !self.host_has_rules {
             self.plan_for(Restriction::Open);
@@ -502,7 +530,8 @@ impl Start {
 
         let stages = match (self.order, &self.container) {
             (StartOrder::NamespaceFirst | StartOrder::Bridge, container) => {
-                // The interfaces of a running container are in use, and must not lose allowed packets.
+                // The interfaces of a running container are in use, and must not lose allowed
+                // packets.
                 let is_running = container
                     .as_ref()
                     .is_some_and(|container| container.is_running);
@@ -520,18 +549,18 @@ impl Start {
     }
 
     /// Goes on to the next stage that has to wait, or to the end.
-    fn advance(&mut self, actions: &mut Vec<Action>) {
+    fn advance(&mut self, actions: &mut Vec<TrackerAction>) {
         self.current = None;
 
         while self.current.is_none()
             && let Some(stage) = self.plan.pop_front()
         {
             match &stage {
-                Stage::AnswerJoin => self.answer_join(actions),
-                Stage::AwaitInfoCall if !self.info_calls.is_empty() => {}
-                Stage::AwaitInfoCall => self.current = Some(stage),
-                Stage::Required(step) | Stage::Optional(step) => {
-                    actions.push(Action::Start {
+                StartStage::AnswerJoin => self.answer_join(actions),
+                StartStage::AwaitInfoCall if !self.info_calls.is_empty() => {}
+                StartStage::AwaitInfoCall => self.current = Some(stage),
+                StartStage::Required(step) | StartStage::Optional(step) => {
+                    actions.push(TrackerAction::Start {
                         endpoint: self.endpoint.clone(),
                         step: step.clone(),
                     });
@@ -541,41 +570,41 @@ impl Start {
         }
 
         if self.is_over() {
-            actions.push(Action::EndStart(self.endpoint.clone()));
+            actions.push(TrackerAction::EndStart(self.endpoint.clone()));
             actions.extend(self.info_calls.drain(..).map(done));
         }
     }
 
-    fn answer_join(&mut self, actions: &mut Vec<Action>) {
+    fn answer_join(&mut self, actions: &mut Vec<TrackerAction>) {
         let Some(call) = self.join_call.take() else {
             return;
         };
 
-        let admission = Admission {
+        let admission = JoinAdmission {
             has_multicast_route: self.has_multicast_route,
         };
 
-        actions.push(Action::Answer {
+        actions.push(TrackerAction::Answer {
             call,
-            answer: Answer::Join(Ok(admission)),
+            answer: CallAnswer::Join(Ok(admission)),
         });
     }
 }
 
 /// Returns the plan for [`StartOrder::NamespaceFirst`].
-fn plan_with_namespace(needs_guard: bool) -> Vec<Stage> {
+fn plan_with_namespace(needs_guard: bool) -> Vec<StartStage> {
     let mut plan = Vec::new();
 
     if needs_guard {
-        plan.push(Stage::Required(StartStep::Guard));
+        plan.push(StartStage::Required(StartStep::Guard));
     }
 
     plan.extend([
-        Stage::AnswerJoin,
-        Stage::Optional(StartStep::ServeDns),
-        Stage::AwaitInfoCall,
-        Stage::Optional(StartStep::AdmitOtherInterfaces),
-        Stage::Optional(StartStep::Configure),
+        StartStage::AnswerJoin,
+        StartStage::Optional(StartStep::ServeDns),
+        StartStage::AwaitInfoCall,
+        StartStage::Optional(StartStep::AdmitOtherInterfaces),
+        StartStage::Optional(StartStep::Configure),
     ]);
 
     plan
@@ -583,56 +612,57 @@ fn plan_with_namespace(needs_guard: bool) -> Vec<Stage> {
 
 /// Returns the plan for [`StartOrder::InterfacesFirst`].
 ///
-/// Every container is delayed, because Docker's own DNS server knows neither projects nor other hosts. A restricted one
-/// also has its interface hidden: if the daemon dies, the delay ends, and the start must then fail.
-fn plan_with_delay(is_restricted: bool) -> Vec<Stage> {
+/// Every container is delayed, because Docker's own DNS server knows neither projects nor other
+/// hosts. A restricted one also has its interface hidden: if the daemon dies, the delay ends, and
+/// the start must then fail.
+fn plan_with_delay(is_restricted: bool) -> Vec<StartStage> {
     let before_arrival = if is_restricted {
         vec![
-            Stage::Required(StartStep::DelayEngine),
-            Stage::Required(StartStep::HideInterface),
-            Stage::AnswerJoin,
-            Stage::Required(StartStep::WaitForEngine),
-            Stage::Required(StartStep::FilterPendingInterfaces),
-            Stage::Required(StartStep::Guard),
-            Stage::Optional(StartStep::ServeDns),
-            Stage::Required(StartStep::RevealInterface),
-            Stage::Optional(StartStep::ResumeEngine),
+            StartStage::Required(StartStep::DelayEngine),
+            StartStage::Required(StartStep::HideInterface),
+            StartStage::AnswerJoin,
+            StartStage::Required(StartStep::WaitForEngine),
+            StartStage::Required(StartStep::FilterPendingInterfaces),
+            StartStage::Required(StartStep::Guard),
+            StartStage::Optional(StartStep::ServeDns),
+            StartStage::Required(StartStep::RevealInterface),
+            StartStage::Optional(StartStep::ResumeEngine),
         ]
     } else {
         vec![
-            Stage::Optional(StartStep::DelayEngine),
-            Stage::AnswerJoin,
-            Stage::Optional(StartStep::WaitForEngine),
-            Stage::Optional(StartStep::FilterPendingInterfaces),
-            Stage::Optional(StartStep::ServeDns),
-            Stage::Optional(StartStep::ResumeEngine),
+            StartStage::Optional(StartStep::DelayEngine),
+            StartStage::AnswerJoin,
+            StartStage::Optional(StartStep::WaitForEngine),
+            StartStage::Optional(StartStep::FilterPendingInterfaces),
+            StartStage::Optional(StartStep::ServeDns),
+            StartStage::Optional(StartStep::ResumeEngine),
         ]
     };
 
     let after_arrival = [
-        Stage::Optional(StartStep::WaitForInterfaces),
-        Stage::Optional(StartStep::ServeDns),
-        Stage::Optional(StartStep::AdmitOtherInterfaces),
-        Stage::Optional(StartStep::Configure),
+        StartStage::Optional(StartStep::WaitForInterfaces),
+        StartStage::Optional(StartStep::ServeDns),
+        StartStage::Optional(StartStep::AdmitOtherInterfaces),
+        StartStage::Optional(StartStep::Configure),
     ];
 
     before_arrival.into_iter().chain(after_arrival).collect()
 }
 
 /// Returns whether the container cannot start properly until the daemon has run this stage.
-fn is_awaited(stage: &Stage) -> bool {
+fn is_awaited(stage: &StartStage) -> bool {
     matches!(
         stage,
-        Stage::Optional(StartStep::ResumeEngine)
-            | Stage::Required(StartStep::FindOwner | StartStep::Adopt { .. })
+        StartStage::Optional(StartStep::ResumeEngine)
+            | StartStage::Required(StartStep::FindOwner | StartStep::Adopt { .. })
     )
 }
 
 /// Returns whether a stage makes sense only while the engine is delayed.
-fn is_part_of_delay(stage: &Stage) -> bool {
+fn is_part_of_delay(stage: &StartStage) -> bool {
     matches!(
         stage,
-        Stage::Optional(
+        StartStage::Optional(
             StartStep::DelayEngine
                 | StartStep::WaitForEngine
                 | StartStep::FilterPendingInterfaces
@@ -641,9 +671,9 @@ fn is_part_of_delay(stage: &Stage) -> bool {
     )
 }
 
-fn done(call: CallId) -> Action {
-    Action::Answer {
+fn done(call: CallId) -> TrackerAction {
+    TrackerAction::Answer {
         call,
-        answer: Answer::Done,
+        answer: CallAnswer::Done,
     }
 }

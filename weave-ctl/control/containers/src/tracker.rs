@@ -1,6 +1,8 @@
 //! The state of all containers and endpoints, and the distribution of events to them.
 //!
-//! `ContainerTracker` keeps a state for each container and for each endpoint that is starting. It routes events to them, collects their actions, and polls the engine for changes that no event has reported.
+//! `ContainerTracker` keeps a state for each container and for each endpoint that is starting. It
+//! routes events to them, collects their actions, and polls the engine for changes that no event
+//! has reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -8,21 +10,23 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use crate::container::{ContainerState, Context};
+use crate::container::{ContainerState, TrackerContext};
 use crate::engine::EngineState;
-use crate::start::Start;
+use crate::start::EndpointStart;
 use crate::{
-    Action, AddressRequest, Answer, CallId, ContainerChange, ContainerId, ContainerList,
-    EndpointId, Event, JoinRequest, Refusal, SavedContainer, StartOutcome,
+    AddressRequest, CallAnswer, CallId, ContainerChange, ContainerId, ContainerList, EndpointId,
+    JoinRequest, SavedContainer, StartOutcome, StartRefusal, TrackerAction, TrackerEvent,
 };
 
-/// Time for which DNS queries wait after the daemon's start until the running containers are described.
+/// Time for which DNS queries wait after the daemon's start until the running containers are
+/// described.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of a [`ContainerTracker`].
 #[derive(Clone, Copy, Debug)]
 pub struct TrackerConfig {
-    /// Whether the daemon may use the engine's API and files. Otherwise it only answers the engine's calls.
+    /// Whether the daemon may use the engine's API and files. Otherwise it only answers the
+    /// engine's calls.
     pub follows_engine: bool,
     /// Wall-clock time at which [`Now`] is zero, since the Unix epoch.
     pub epoch: Duration,
@@ -55,19 +59,21 @@ pub struct ContainerTracker {
     config: TrackerConfig,
     engine: EngineState,
     containers: BTreeMap<ContainerId, ContainerState>,
-    /// Starts in progress. They are not in `containers`, because Docker doesn't say whose an endpoint is.
-    starts: BTreeMap<EndpointId, Start>,
-    /// Endpoints that have brought the multicast route, each with the path of its container's namespace.
+    /// Starts in progress. They are not in `containers`, because Docker doesn't say whose an
+    /// endpoint is.
+    starts: BTreeMap<EndpointId, EndpointStart>,
+    /// Endpoints that have brought the multicast route, each with the path of its container's
+    /// namespace.
     multicast_routes: BTreeMap<EndpointId, String>,
     query_hold: Option<QueryHold>,
     is_stopping: bool,
-    /// Calls of [`Event::AwaitStarts`].
+    /// Calls of [`TrackerEvent::AwaitStarts`].
     start_waiters: Vec<CallId>,
-    actions: Vec<Action>,
+    actions: Vec<TrackerAction>,
 }
 
 impl ContainerTracker {
-    /// Starts with what an earlier daemon has saved by [`Action::Save`].
+    /// Starts with what an earlier daemon has saved by [`TrackerAction::Save`].
     #[must_use]
     pub fn new(
         now: Now,
@@ -101,54 +107,56 @@ impl ContainerTracker {
     }
 
     /// Handles one event. The actions that result are queued for [`Self::take_actions`].
-    pub fn handle(&mut self, now: Now, event: Event) {
+    pub fn handle(&mut self, now: Now, event: TrackerEvent) {
         match event {
-            Event::EngineConnected { running } => self.on_connected(now, &running),
-            Event::EngineDisconnected => self.engine.on_disconnected(),
-            Event::EngineAbsent => self.release_queries(),
-            Event::Listed(list) => self.on_listed(now, list),
-            Event::FilesScanned(running) => self.on_scanned(now, &running),
-            Event::Container { id, change } => {
+            TrackerEvent::EngineConnected { running } => self.on_connected(now, &running),
+            TrackerEvent::EngineDisconnected => self.engine.on_disconnected(),
+            TrackerEvent::EngineAbsent => self.release_queries(),
+            TrackerEvent::Listed(list) => self.on_listed(now, list),
+            TrackerEvent::FilesScanned(running) => self.on_scanned(now, &running),
+            TrackerEvent::Container { id, change } => {
                 self.change(now, &id, |container, context| {
                     container.on_change(change, context)
                 });
             }
 
-            Event::Join { call, request } => self.on_join(now, call, request),
-            Event::RequestAddress { call, request } => self.on_address_request(now, call, request),
-            Event::EndpointInfo { call, endpoint } => self.on_info_call(now, call, endpoint),
-            Event::EndpointLeft(endpoint) => self.on_endpoint_left(now, &endpoint),
+            TrackerEvent::Join { call, request } => self.on_join(now, call, request),
+            TrackerEvent::RequestAddress { call, request } => {
+                self.on_address_request(now, call, request)
+            }
+            TrackerEvent::EndpointInfo { call, endpoint } => self.on_info_call(now, call, endpoint),
+            TrackerEvent::EndpointLeft(endpoint) => self.on_endpoint_left(now, &endpoint),
 
-            Event::ProxyStart { call, container } => {
-                self.actions.push(Action::ConnectNow);
+            TrackerEvent::ProxyStart { call, container } => {
+                self.actions.push(TrackerAction::ConnectNow);
                 self.change(now, &container, |container, _| container.add_client(call));
             }
-            Event::ProxyStartConfirmed { call, container } => {
+            TrackerEvent::ProxyStartConfirmed { call, container } => {
                 self.change(now, &container, |container, _| {
                     container.confirm_start(now, call)
                 });
             }
-            Event::AwaitIdle { call, container } => {
+            TrackerEvent::AwaitIdle { call, container } => {
                 self.change(now, &container, |container, _| {
                     container.add_idle_waiter(call)
                 });
             }
-            Event::CallWithdrawn { call, container } => {
+            TrackerEvent::CallWithdrawn { call, container } => {
                 self.change(now, &container, |container, _| container.withdraw(call));
             }
 
-            Event::StartStepFinished { endpoint, outcome } => {
+            TrackerEvent::StartStepFinished { endpoint, outcome } => {
                 self.on_start_outcome(now, &endpoint, outcome)
             }
-            Event::UpdateStepFinished { container, outcome } => {
+            TrackerEvent::UpdateStepFinished { container, outcome } => {
                 self.change(now, &container, |container, context| {
                     container.on_outcome(outcome, context)
                 });
             }
 
-            Event::Stopping => self.on_stopping(),
-            Event::AwaitStarts(call) => self.start_waiters.push(call),
-            Event::Timeout => self.on_timeout(now),
+            TrackerEvent::Stopping => self.on_stopping(),
+            TrackerEvent::AwaitStarts(call) => self.start_waiters.push(call),
+            TrackerEvent::Timeout => self.on_timeout(now),
         }
 
         self.starts.retain(|_, start| !start.is_over());
@@ -157,14 +165,14 @@ impl ContainerTracker {
     }
 
     /// Returns the actions that have been queued since the last call.
-    pub fn take_actions(&mut self) -> Vec<Action> {
+    pub fn take_actions(&mut self) -> Vec<TrackerAction> {
         std::mem::take(&mut self.actions)
     }
 
-    /// Returns the time at which the tracker needs [`Event::Timeout`].
+    /// Returns the time at which the tracker needs [`TrackerEvent::Timeout`].
     #[must_use]
     pub fn next_deadline(&self) -> Option<Now> {
-        let starts = self.starts.values().map(Start::deadline).min();
+        let starts = self.starts.values().map(EndpointStart::deadline).min();
         if !self.is_following() {
             return starts;
         }
@@ -201,7 +209,7 @@ impl ContainerTracker {
         &mut self,
         now: Now,
         id: &ContainerId,
-        apply: impl FnOnce(&mut ContainerState, &mut Context<'_>),
+        apply: impl FnOnce(&mut ContainerState, &mut TrackerContext<'_>),
     ) {
         let is_following = self.is_following();
         let container = self
@@ -209,7 +217,7 @@ impl ContainerTracker {
             .entry(id.clone())
             .or_insert_with(|| ContainerState::new(id.clone(), None));
 
-        let mut context = Context {
+        let mut context = TrackerContext {
             now,
             unix_seconds: (self.config.epoch + now).as_secs(),
             engine: &mut self.engine,
@@ -259,7 +267,8 @@ impl ContainerTracker {
         }
     }
 
-    /// Inspects the containers whose state differs from the engine's list. The list itself may already be outdated.
+    /// Inspects the containers whose state differs from the engine's list. The list itself may
+    /// already be outdated.
     fn on_listed(&mut self, now: Now, list: Option<ContainerList>) {
         self.engine.on_listed(now);
         let Some(list) = list else {
@@ -295,7 +304,7 @@ impl ContainerTracker {
 
         // The API answers as soon as the engine has restarted its containers.
         if !running.is_empty() {
-            self.actions.push(Action::ConnectNow);
+            self.actions.push(TrackerAction::ConnectNow);
         }
     }
 
@@ -322,7 +331,7 @@ impl ContainerTracker {
             .config
             .follows_engine
             .then_some(&self.engine.data_roots);
-        let start = Start::join(now, call, &request, data_roots, &mut self.actions);
+        let start = EndpointStart::join(now, call, &request, data_roots, &mut self.actions);
         self.starts.insert(request.endpoint, start);
     }
 
@@ -330,7 +339,8 @@ impl ContainerTracker {
         self.on_endpoint_left(now, &request.endpoint);
 
         let endpoint = request.endpoint.clone();
-        let start = Start::request_address(now, call, request, &self.engine, &mut self.actions);
+        let start =
+            EndpointStart::request_address(now, call, request, &self.engine, &mut self.actions);
         self.starts.insert(endpoint, start);
     }
 
@@ -338,7 +348,7 @@ impl ContainerTracker {
         match self.starts.get_mut(&endpoint) {
             Some(start) => start.on_info_call(call, &mut self.actions),
             None => {
-                let start = Start::revisit(now, call, endpoint.clone(), &mut self.actions);
+                let start = EndpointStart::revisit(now, call, endpoint.clone(), &mut self.actions);
                 self.starts.insert(endpoint, start);
             }
         }
@@ -348,7 +358,7 @@ impl ContainerTracker {
         self.multicast_routes.remove(endpoint);
 
         if let Some(mut start) = self.starts.remove(endpoint) {
-            start.abort(Refusal::Abandoned, &mut self.actions);
+            start.abort(StartRefusal::Abandoned, &mut self.actions);
         }
 
         for id in self.ids_where(|_, container| container.has_endpoint(endpoint)) {
@@ -388,7 +398,8 @@ impl ContainerTracker {
             return;
         }
 
-        // The container's first queries wait for an update, so that must come even if Docker drops the event.
+        // The container's first queries wait for an update, so that must come even if Docker drops
+        // the event.
         match start.container_id().cloned() {
             Some(id) => self.change(now, &id, |container, _| container.expect_event(now)),
             None => self.engine.has_unidentified_start |= start.is_unidentified(),
@@ -409,7 +420,7 @@ impl ContainerTracker {
             .values_mut()
             .filter(|start| start.deadline() <= now)
         {
-            start.abort(Refusal::Abandoned, &mut self.actions);
+            start.abort(StartRefusal::Abandoned, &mut self.actions);
         }
 
         if !self.is_following() {
@@ -428,11 +439,12 @@ impl ContainerTracker {
         self.poll_engine(now);
     }
 
-    /// Looks for changes that no event has reported: through the API if it answers, and otherwise in the engine's files.
+    /// Looks for changes that no event has reported: through the API if it answers, and otherwise
+    /// in the engine's files.
     fn poll_engine(&mut self, now: Now) {
         if self.engine.is_connected {
             if self.engine.list.begin_if_due(now) {
-                self.actions.push(Action::ListContainers);
+                self.actions.push(TrackerAction::ListContainers);
             }
             return;
         }
@@ -444,19 +456,19 @@ impl ContainerTracker {
                 .filter_map(|(id, container)| Some((id.clone(), directory_of(container)?.clone())))
                 .collect();
 
-            self.actions.push(Action::ScanFiles(directories));
+            self.actions.push(TrackerAction::ScanFiles(directories));
         }
     }
 
     fn answer_start_waiters(&mut self) {
-        if self.start_waiters.is_empty() || self.starts.values().any(Start::needs_daemon) {
+        if self.start_waiters.is_empty() || self.starts.values().any(EndpointStart::needs_daemon) {
             return;
         }
 
         for call in self.start_waiters.drain(..) {
-            self.actions.push(Action::Answer {
+            self.actions.push(TrackerAction::Answer {
                 call,
-                answer: Answer::Done,
+                answer: CallAnswer::Done,
             });
         }
     }
@@ -478,7 +490,7 @@ impl ContainerTracker {
 
     fn release_queries(&mut self) {
         if self.query_hold.take().is_some() {
-            self.actions.push(Action::ReleaseQueries);
+            self.actions.push(TrackerAction::ReleaseQueries);
         }
     }
 }

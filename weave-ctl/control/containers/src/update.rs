@@ -10,13 +10,14 @@ use crate::{EndpointId, ImageConfig, RuleProblem, SandboxObstacle, SavedContaine
 const CUT_OFF: &str = "this container has the label weave.egress, but is on no weave network, so all its traffic is blocked: \
                        create it with --net=weave, or in Compose on a network from 'weave compose setup'";
 
-/// Step of an update. Unless noted otherwise, its outcome is [`UpdateOutcome::Done`] or [`UpdateOutcome::Failed`].
+/// Step of an update. Unless noted otherwise, its outcome is [`UpdateOutcome::Done`] or
+/// [`UpdateOutcome::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UpdateStep {
     /// Describes the container. With `saved`, the engine's files are tried before its API.
     ///
-    /// Has the outcome [`UpdateOutcome::Running`], [`UpdateOutcome::Stopped`], [`UpdateOutcome::Escaping`] or
-    /// [`UpdateOutcome::Missing`].
+    /// Has the outcome [`UpdateOutcome::Running`], [`UpdateOutcome::Stopped`],
+    /// [`UpdateOutcome::Escaping`] or [`UpdateOutcome::Missing`].
     Inspect { saved: Option<SavedContainer> },
     /// Tells the node, which releases the addresses and names of a container that has ended.
     Report(ContainerStatus),
@@ -35,17 +36,20 @@ pub enum UpdateStep {
     DisableRestarts,
     /// Creates or updates the interface of a container of the API proxy or of `weave attach`.
     Attach,
-    /// Redirects the DNS queries of a sandbox with such an interface, because it must not reach Docker's server.
+    /// Redirects the DNS queries of a sandbox with such an interface, because it must not reach
+    /// Docker's server.
     ServeSandboxDns,
     /// Moves a veth that is still on Docker's bridge for a named network to the weave bridge.
     Adopt(EndpointId),
     /// Completes the container's hosts file.
     Configure,
-    /// Redirects the container's DNS queries for as long as an endpoint exists, and lets WeaveDNS answer them.
+    /// Redirects the container's DNS queries for as long as an endpoint exists, and lets WeaveDNS
+    /// answer them.
     ServeDns(EndpointId),
     /// Gives the record of an endpoint its container's names, labels and limits.
     DescribeEndpoint(EndpointId),
-    /// Confines the container to the addresses that Docker has recorded for it on `docker_gwbridge`.
+    /// Confines the container to the addresses that Docker has recorded for it on
+    /// `docker_gwbridge`.
     ConfineOnGatewayBridge,
     /// Checks that the engine's files say the same as its API, because starts depend on them.
     VerifyFiles {
@@ -73,7 +77,7 @@ pub enum ContainerStatus {
 #[derive(Clone, Debug)]
 pub enum UpdateOutcome {
     Done,
-    Failed(Failure),
+    Failed(UpdateFailure),
     Running(Box<RunningContainer>),
     Stopped,
     /// The container is a sandbox on no network of weave, and Docker is about to restart it.
@@ -83,13 +87,13 @@ pub enum UpdateOutcome {
 
 /// Failure of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct UpdateFailure {
     pub kind: FailureKind,
     /// Text for the user.
     pub reason: String,
 }
 
-/// Cause of a [`Failure`].
+/// Cause of a [`UpdateFailure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
     /// Docker describes no container during a slow start, or during its own shutdown.
@@ -128,7 +132,8 @@ pub struct RunningContainer {
 pub struct ContainerNetwork {
     /// Its endpoints that have an interface of weave, or are in `unadopted`.
     pub endpoints: Vec<EndpointId>,
-    /// Its endpoints on named networks whose veths are still on Docker's bridge, as after a crash of the daemon.
+    /// Its endpoints on named networks whose veths are still on Docker's bridge, as after a crash
+    /// of the daemon.
     pub unadopted: Vec<EndpointId>,
     /// Whether Docker lists an endpoint on a network of weave whose interface is gone.
     pub has_lost_endpoint: bool,
@@ -143,27 +148,28 @@ pub struct ContainerNetwork {
 }
 
 /// What follows from the inspection of a running container.
-pub(crate) struct Assessment<'a> {
+pub(crate) struct ContainerAssessment<'a> {
     container: &'a RunningContainer,
     network: &'a ContainerNetwork,
     /// Whether the interfaces of this run have yet to be closed.
     pub(crate) needs_closing: bool,
 }
 
-impl<'a> Assessment<'a> {
+impl<'a> ContainerAssessment<'a> {
     /// `saved` describes the container before this inspection.
     pub(crate) fn new(
         container: &'a RunningContainer,
         network: &'a ContainerNetwork,
         saved: &SavedContainer,
     ) -> Self {
-        // Docker doesn't call weave when it starts a container that is only on other networks. A container with rules must not
-        // get out by being disconnected and started again.
+        // Docker doesn't call weave when it starts a container that is only on other networks. A
+        // container with rules must not get out by being disconnected and started again.
         let runs_without_weave =
             network.endpoints.is_empty() && !network.has_attachment && !container.waits_for_weave;
         let has_left = runs_without_weave && saved.passes_restriction_to(container.pid);
 
-        // That includes a sandbox without any network, so that an interface which Docker adds later is closed from the start.
+        // That includes a sandbox without any network, so that an interface which Docker adds later
+        // is closed from the start.
         let is_open_sandbox = network.is_unguarded_sandbox && network.endpoints.is_empty();
         let needs_closing = container.obstacle.is_none() && (has_left || is_open_sandbox);
 
@@ -270,7 +276,8 @@ impl<'a> Assessment<'a> {
         plan
     }
 
-    /// Returns whether a sandbox could get a start on its other networks, without weave, just by exiting.
+    /// Returns whether a sandbox could get a start on its other networks, without weave, just by
+    /// exiting.
     fn could_escape_by_restart(&self) -> bool {
         let Self {
             container, network, ..
@@ -296,7 +303,8 @@ impl<'a> Assessment<'a> {
             .map(UpdateStep::Adopt)
             .collect();
 
-        // The steps that need the API are left out while it is silent. Each container is updated again when it answers.
+        // The steps that need the API are left out while it is silent. Each container is updated
+        // again when it answers.
         if engine.is_connected {
             plan.push(UpdateStep::Configure);
         }

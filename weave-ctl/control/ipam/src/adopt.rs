@@ -1,5 +1,5 @@
-//! Resolution of an IPAM ring conflict: this peer discards its ring and adopts the other side's. Weave Net has no
-//! such operation; its users had to delete files.
+//! Resolution of an IPAM ring conflict: this peer discards its ring and adopts the other side's.
+//! Weave Net has no such operation; its users had to delete files.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::conflicts::{Conflict, Kind};
+use super::conflicts::{RingConflict, RingConflictKind};
 use super::gossip::broadcast;
-use super::operations::{IpamError, Reply, RequestId};
+use super::operations::{IpamError, IpamReply, RequestId};
 use super::ring::Ring;
 
 /// Time that the reply waits for addresses to be claimed back. The claims continue afterwards.
@@ -22,7 +22,7 @@ const MAX_ADOPTIONS: usize = 16;
 
 /// Outcome of an adoption for the addresses in use on this host, each with its owner's ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Adopted {
+pub struct AdoptionOutcome {
     /// Addresses that stay in use.
     pub kept: Vec<(String, Cidr)>,
     /// Addresses in use elsewhere, whose containers need new ones.
@@ -33,16 +33,17 @@ pub struct Adopted {
 
 /// Adoption whose reply is pending.
 #[derive(Debug)]
-pub(super) struct Adoption {
+pub(super) struct PendingAdoption {
     pub(crate) request: RequestId,
     since: Now,
     addresses: Vec<(String, Cidr)>,
 }
 
 impl Allocator {
-    /// Replaces this peer's ring by that of `peer`, and claims the addresses in use on this host from their
-    /// new owners. `peer` is a name or nickname, and optional if only one conflict exists. Replies with
-    /// [`Reply::Adopted`] when all claims are decided, after 20 s at the latest.
+    /// Replaces this peer's ring by that of `peer`, and claims the addresses in use on this host
+    /// from their new owners. `peer` is a name or nickname, and optional if only one conflict
+    /// exists. Replies with [`IpamReply::Adopted`] when all claims are decided, after 20 s at the
+    /// latest.
     pub fn adopt(&mut self, out: &mut dyn ChannelContext, request: RequestId, peer: Option<&str>) {
         match self.choose_conflict(peer) {
             Ok(_) if self.lifecycle.read_only => self.outbox.fail(request, IpamError::NotSaved),
@@ -52,7 +53,7 @@ impl Allocator {
         self.finish();
     }
 
-    fn choose_conflict(&self, peer: Option<&str>) -> Result<Conflict, IpamError> {
+    fn choose_conflict(&self, peer: Option<&str>) -> Result<RingConflict, IpamError> {
         if self.lifecycle.stopping
             || self.lifecycle.departed
             || self.pending.adoptions.len() >= MAX_ADOPTIONS
@@ -60,13 +61,14 @@ impl Allocator {
             return Err(IpamError::CannotAdoptNow);
         }
 
-        let found: Vec<&Conflict> = self
+        let found: Vec<&RingConflict> = self
             .conflicts()
             .filter(|c| peer.is_none_or(|text| self.is_called(c.peer, text)))
             .collect();
         let conflict = match (&found[..], peer) {
             ([only], _) => *only,
-            // Several peers match, but their rings stem from the same first division: any of them will do.
+            // Several peers match, but their rings stem from the same first division: any of them
+            // will do.
             ([first, rest @ ..], _) if rest.iter().all(|c| c.ring.seeds == first.ring.seeds) => {
                 *first
             }
@@ -74,7 +76,7 @@ impl Allocator {
             _ => return Err(IpamError::SeveralConflicts),
         };
 
-        if conflict.kind == Kind::Range {
+        if conflict.kind == RingConflictKind::Range {
             return Err(IpamError::NotAdopted(
                 conflict.text.clone(),
                 conflict.remedy(),
@@ -94,7 +96,7 @@ impl Allocator {
         &mut self,
         out: &mut dyn ChannelContext,
         request: RequestId,
-        conflict: &Conflict,
+        conflict: &RingConflict,
     ) {
         let us = self.config.name;
         info!(peer = %conflict.peer, "replacing the address ring by that of another peer");
@@ -109,7 +111,7 @@ impl Allocator {
         self.rebuild();
         self.remove_resolved_conflicts();
 
-        self.pending.adoptions.push(Adoption {
+        self.pending.adoptions.push(PendingAdoption {
             request,
             since: out.now(),
             addresses,
@@ -120,15 +122,15 @@ impl Allocator {
         self.log_orphans("adopted another ring");
     }
 
-    /// Replies to the adoptions whose claims are decided, or whose time is over at `now`. Without `now`, the time limit
-    /// is not checked.
+    /// Replies to the adoptions whose claims are decided, or whose time is over at `now`. Without
+    /// `now`, the time limit is not checked.
     pub(super) fn finish_adoptions(&mut self, now: Option<Now>) {
         if self.pending.adoptions.is_empty() {
             return;
         }
 
         let recovered = self.orphans().is_empty();
-        let done: Vec<Adoption> = self
+        let done: Vec<PendingAdoption> = self
             .pending
             .adoptions
             .extract_if(.., |a| {
@@ -137,7 +139,7 @@ impl Allocator {
             .collect();
 
         for adoption in done {
-            let mut adopted = Adopted::default();
+            let mut adopted = AdoptionOutcome::default();
             for (id, cidr) in adoption.addresses {
                 let addr = cidr.addr;
                 if self.orphans.lost.contains_key(&addr) {
@@ -149,7 +151,8 @@ impl Allocator {
                 }
             }
 
-            self.outbox.reply(adoption.request, Reply::Adopted(adopted));
+            self.outbox
+                .reply(adoption.request, IpamReply::Adopted(adopted));
         }
     }
 }

@@ -1,16 +1,17 @@
-//! IP address allocator of one peer: state, creation, and the steps that keep ring, address space and records
-//! consistent (control.md 1).
+//! IP address allocator of one peer: state, creation, and the steps that keep ring, address space
+//! and records consistent (control.md 1).
 //!
-//! The owner of an [`Allocator`] calls its methods one after the other. After each call, the changes from
-//! [`Allocator::take_changes`] must be saved before any result leaves the process: messages, replies, and the
-//! current state that `encode` puts into queued gossip. A crash at any moment then loses only changes that no
-//! other process has seen. If saving fails, [`Allocator::undo`] must be called before any result leaves the
-//! process.
+//! The owner of an [`Allocator`] calls its methods one after the other. After each call, the
+//! changes from [`Allocator::take_changes`] must be saved before any result leaves the process:
+//! messages, replies, and the current state that `encode` puts into queued gossip. A crash at any
+//! moment then loses only changes that no other process has seen. If saving fails,
+//! [`Allocator::undo`] must be called before any result leaves the process.
 //!
 //! # States
-//! The allocator starts *without a ring*, unless one is saved or seeded, and allocations wait until a vote or
-//! another peer provides one. Independently of that it can be *read-only* (nothing can be saved), *stopping*
-//! (new operations are refused) and *departed* (its ranges, even those that arrive later, go to a successor).
+//! The allocator starts *without a ring*, unless one is saved or seeded, and allocations wait until
+//! a vote or another peer provides one. Independently of that it can be *read-only* (nothing can be
+//! saved), *stopping* (new operations are refused) and *departed* (its ranges, even those that
+//! arrive later, go to a successor).
 //!
 //! # Invariants
 //! - An address is recorded for at most one ID.
@@ -19,9 +20,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::blocks::Blocks;
+use super::blocks::BlockRequests;
 use super::delegations::Delegations;
-use super::removal::Removals;
+use super::removal::PeerRemovals;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tracing::{debug, info};
@@ -30,22 +31,22 @@ use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
-use super::bootstrap::Bootstrap;
+use super::bootstrap::RingBootstrap;
 use super::conflicts::Conflicts;
-use super::containers::Containers;
-use super::gossip::Gossip;
+use super::containers::DelayedReleases;
+use super::gossip::IpamGossipState;
 use super::mode::InitMode;
-use super::operations::Pending;
-use super::orphans::Orphans;
-use super::outbox::Outbox;
-use super::owned::Owned;
-use super::ownership::Ownership;
+use super::operations::PendingOperations;
+use super::orphans::OrphanedAddresses;
+use super::outbox::AllocatorOutbox;
+use super::owned::OwnedAddresses;
+use super::ownership::TakeoverEvidence;
 use super::paxos::{NodeId, Paxos, Voter};
-use super::peers::Peers;
-use super::persist::Saved;
-pub use super::persist::{Changes, Persisted};
-use super::ring::{Entry, Ring};
-use super::space::Space;
+use super::peers::PeerDetails;
+use super::persist::LastSavedState;
+pub use super::persist::{IpamChanges, PersistedIpam};
+use super::ring::{AddressRingEntry, Ring};
+use super::space::AddressSpace;
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "IPallocation";
@@ -61,7 +62,8 @@ pub struct Config {
     pub uid: u64,
     /// Allocation range: `--ipalloc-range`.
     pub allocation_range: Cidr,
-    /// Subnet of requests that name none: `--ipalloc-default-subnet`, by default the allocation range.
+    /// Subnet of requests that name none: `--ipalloc-default-subnet`, by default the allocation
+    /// range.
     pub default_subnet: Cidr,
     /// Initialisation mode: `--ipalloc-init`.
     pub mode: InitMode,
@@ -74,33 +76,33 @@ pub struct Config {
 pub struct Allocator {
     pub(super) config: Config,
     pub(super) ring: Ring,
-    pub(super) space: Space,
-    pub(super) owned: Owned,
-    pub(super) containers: Containers,
-    pub(super) peers: Peers,
-    pub(super) bootstrap: Bootstrap,
-    pub(super) pending: Pending,
-    pub(super) outbox: Outbox,
+    pub(super) space: AddressSpace,
+    pub(super) owned: OwnedAddresses,
+    pub(super) containers: DelayedReleases,
+    pub(super) peers: PeerDetails,
+    pub(super) bootstrap: RingBootstrap,
+    pub(super) pending: PendingOperations,
+    pub(super) outbox: AllocatorOutbox,
     pub(super) rng: SmallRng,
-    pub(super) lifecycle: Lifecycle,
-    pub(super) gossip: Gossip,
-    pub(super) orphans: Orphans,
+    pub(super) lifecycle: AllocatorLifecycle,
+    pub(super) gossip: IpamGossipState,
+    pub(super) orphans: OrphanedAddresses,
     pub(super) conflicts: Conflicts,
-    pub(super) ownership: Ownership,
+    pub(super) ownership: TakeoverEvidence,
     /// Takeovers by `rmpeer`.
-    pub(super) removals: Removals,
-    pub(super) blocks: Blocks,
+    pub(super) removals: PeerRemovals,
+    pub(super) blocks: BlockRequests,
     pub(super) delegations: Delegations,
     /// Named networks, in which members have quotas.
     pub(super) networks: Arc<Networks>,
-    pub(super) saved: Saved,
+    pub(super) saved: LastSavedState,
     /// Half of the allocation range without named networks, while the other half has some.
     pub(super) default_half: Option<Cidr>,
 }
 
 /// Restrictions on what the allocator may change.
 #[derive(Debug, Default)]
-pub(super) struct Lifecycle {
+pub(super) struct AllocatorLifecycle {
     /// Whether the daemon is stopping: new operations are refused.
     pub(crate) stopping: bool,
     /// Whether this peer has given away all its address space.
@@ -120,19 +122,20 @@ pub(super) struct Lifecycle {
 }
 
 impl Allocator {
-    /// Creates an allocator from the `persisted` state, if that belongs to this peer and allocation range,
-    /// else a new one.
+    /// Creates an allocator from the `persisted` state, if that belongs to this peer and allocation
+    /// range, else a new one.
     #[must_use]
-    pub fn new(config: Config, persisted: Option<Persisted>) -> Self {
-        Self::with_lifecycle(config, persisted, Lifecycle::default())
+    pub fn new(config: Config, persisted: Option<PersistedIpam>) -> Self {
+        Self::with_lifecycle(config, persisted, AllocatorLifecycle::default())
     }
 
-    /// Like [`Self::new`], for state from a backup. Until [`Self::end_hold`], the allocator only learns from other peers.
+    /// Like [`Self::new`], for state from a backup. Until [`Self::end_hold`], the allocator only
+    /// learns from other peers.
     #[must_use]
-    pub fn on_hold(config: Config, persisted: Option<Persisted>) -> Self {
-        let lifecycle = Lifecycle {
+    pub fn on_hold(config: Config, persisted: Option<PersistedIpam>) -> Self {
+        let lifecycle = AllocatorLifecycle {
             is_on_hold: true,
-            ..Lifecycle::default()
+            ..AllocatorLifecycle::default()
         };
         Self::with_lifecycle(config, persisted, lifecycle)
     }
@@ -146,30 +149,30 @@ impl Allocator {
 
     pub(super) fn with_lifecycle(
         config: Config,
-        persisted: Option<Persisted>,
-        lifecycle: Lifecycle,
+        persisted: Option<PersistedIpam>,
+        lifecycle: AllocatorLifecycle,
     ) -> Self {
         let name = config.name;
         let mut allocator = Self {
             ring: Ring::new(config.allocation_range.range(), name),
-            space: Space::default(),
-            owned: Owned::default(),
-            containers: Containers::default(),
-            peers: Peers::new(name, config.nickname.clone()),
-            bootstrap: Bootstrap::default(),
-            pending: Pending::default(),
-            outbox: Outbox::default(),
+            space: AddressSpace::default(),
+            owned: OwnedAddresses::default(),
+            containers: DelayedReleases::default(),
+            peers: PeerDetails::new(name, config.nickname.clone()),
+            bootstrap: RingBootstrap::default(),
+            pending: PendingOperations::default(),
+            outbox: AllocatorOutbox::default(),
             rng: SmallRng::seed_from_u64(config.seed),
             lifecycle,
-            gossip: Gossip::default(),
-            orphans: Orphans::default(),
+            gossip: IpamGossipState::default(),
+            orphans: OrphanedAddresses::default(),
             conflicts: Conflicts::default(),
-            ownership: Ownership::default(),
-            removals: Removals::default(),
-            blocks: Blocks::default(),
+            ownership: TakeoverEvidence::default(),
+            removals: PeerRemovals::default(),
+            blocks: BlockRequests::default(),
             delegations: Delegations::new(config.allocation_range.range(), BTreeMap::new()),
             networks: Arc::default(),
-            saved: Saved::default(),
+            saved: LastSavedState::default(),
             default_half: None,
             config,
         };
@@ -200,11 +203,11 @@ impl Allocator {
         allocator
     }
 
-    /// Restores the saved state, if it belongs to this peer and allocation range. Returns this peer's saved promises in
-    /// the vote on the first ring, if any.
-    fn restore(&mut self, persisted: Persisted) -> Option<Voter> {
-        self.saved = Saved::from_persisted(&persisted);
-        let Persisted {
+    /// Restores the saved state, if it belongs to this peer and allocation range. Returns this
+    /// peer's saved promises in the vote on the first ring, if any.
+    fn restore(&mut self, persisted: PersistedIpam) -> Option<Voter> {
+        self.saved = LastSavedState::from_persisted(&persisted);
+        let PersistedIpam {
             peer,
             mut ring,
             owned,
@@ -239,11 +242,11 @@ impl Allocator {
 
         ring.peer = name;
         if !ring.is_empty() {
-            self.ownership = Ownership::loaded();
+            self.ownership = TakeoverEvidence::loaded();
         }
         self.ring = ring;
         self.delegations = Delegations::new(allocation_range, delegations);
-        self.owned = Owned::from_records(owned);
+        self.owned = OwnedAddresses::from_records(owned);
         self.rebuild();
         voter
     }
@@ -253,9 +256,9 @@ impl Allocator {
         self.saved.discard();
     }
 
-    /// Returns the changes to save, `None` if nothing has changed since the last call or since the state was
-    /// loaded.
-    pub fn take_changes(&mut self) -> Option<Changes> {
+    /// Returns the changes to save, `None` if nothing has changed since the last call or since the
+    /// state was loaded.
+    pub fn take_changes(&mut self) -> Option<IpamChanges> {
         let voter = self.bootstrap.paxos.as_ref().and_then(Paxos::voter);
         let owned = self.owned.take_changes();
         let delegations = self.delegations.take_unsaved();
@@ -265,17 +268,19 @@ impl Allocator {
             .advance(self.config.name, &ring, (owned, delegations), voter)
     }
 
-    /// Ends each operation: adjusts the address space to the ring, updates the ring's free counts, and replies to
-    /// completed adoptions.
+    /// Ends each operation: adjusts the address space to the ring, updates the ring's free counts,
+    /// and replies to completed adoptions.
     pub(super) fn finish(&mut self) {
         self.follow_ring();
         self.report_free();
         self.finish_adoptions(None);
     }
 
-    /// Writes the numbers of free addresses into this peer's ring entries, unless changes cannot be saved.
+    /// Writes the numbers of free addresses into this peer's ring entries, unless changes cannot be
+    /// saved.
     pub(super) fn report_free(&mut self) {
-        // While on hold, a new version of an entry could outrank a version that is missing from the backup and has given the range away.
+        // While on hold, a new version of an entry could outrank a version that is missing from the
+        // backup and has given the range away.
         if self.lifecycle.read_only || self.lifecycle.is_on_hold {
             return;
         }
@@ -286,9 +291,10 @@ impl Allocator {
             return;
         }
 
-        // With host keys, the versions come from the delegations, so update the counts without raising them.
+        // With host keys, the versions come from the delegations, so update the counts without
+        // raising them.
         for index in 0..self.ring.entries.len() {
-            let Entry { token, peer, .. } = self.ring.entries[index];
+            let AddressRingEntry { token, peer, .. } = self.ring.entries[index];
             if peer == self.config.name {
                 let parts = self.ring.parts(token, self.ring.next_token(index));
                 self.ring.entries[index].free =
@@ -317,8 +323,8 @@ impl Allocator {
         }
     }
 
-    /// Rebuilds the address space from the ring and the addresses in use. Notes whether any of them are orphans: in use
-    /// on this host, but outside this peer's ranges.
+    /// Rebuilds the address space from the ring and the addresses in use. Notes whether any of them
+    /// are orphans: in use on this host, but outside this peer's ranges.
     pub(super) fn rebuild(&mut self) {
         let name = self.config.name;
         self.space.clear();
@@ -336,7 +342,8 @@ impl Allocator {
         }
     }
 
-    /// Returns the addresses in use on this host that are [managed](Self::managed), with their owners' IDs.
+    /// Returns the addresses in use on this host that are [managed](Self::managed), with their
+    /// owners' IDs.
     pub(super) fn addresses_in_range(&self) -> Vec<(String, Cidr)> {
         let addresses = self.owned.addresses();
         addresses
@@ -345,8 +352,8 @@ impl Allocator {
             .collect()
     }
 
-    /// Runs the periodic tasks, such as repeating the vote, retrying pending operations, and releasing the addresses of
-    /// dead containers. Must be called every 5 s.
+    /// Runs the periodic tasks, such as repeating the vote, retrying pending operations, and
+    /// releasing the addresses of dead containers. Must be called every 5 s.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
         if self.bootstrap.ring_needed {
             self.propose(out);
@@ -378,7 +385,7 @@ impl Allocator {
     /// Reacts to a new or changed ring.
     pub(super) fn ring_updated(&mut self, out: &mut dyn ChannelContext) {
         // The vote ends because a ring exists.
-        self.bootstrap = Bootstrap::default();
+        self.bootstrap = RingBootstrap::default();
         self.blocks.refused.clear();
 
         if self.lifecycle.departed {
@@ -395,7 +402,8 @@ impl Allocator {
         self.retry_pending(out);
     }
 
-    /// Returns the [managed](Self::managed) ranges of this peer, ascending. Adjacent ranges are merged.
+    /// Returns the [managed](Self::managed) ranges of this peer, ascending. Adjacent ranges are
+    /// merged.
     #[must_use]
     pub fn our_ranges(&self) -> Vec<Range> {
         let mut all = self.owned_ranges();
@@ -403,7 +411,8 @@ impl Allocator {
         all.into_iter().map(|(range, _)| range).collect()
     }
 
-    /// Returns the [managed](Self::managed) ranges with their owners, ascending. Adjacent ranges of one owner are merged.
+    /// Returns the [managed](Self::managed) ranges with their owners, ascending. Adjacent ranges of
+    /// one owner are merged.
     #[must_use]
     pub fn owned_ranges(&self) -> Vec<(Range, PeerName)> {
         let mut all: Vec<(Range, PeerName)> = Vec::new();

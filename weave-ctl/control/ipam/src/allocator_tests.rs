@@ -9,12 +9,12 @@ use weave_mesh::channel::{Channel, ChannelContext};
 use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
 
-use super::allocator::{Allocator, CHANNEL, Config, Persisted};
-use super::message::{State, Unicast};
+use super::allocator::{Allocator, CHANNEL, Config, PersistedIpam};
+use super::message::{IpamStateMessage, IpamUnicast};
 use super::mode::InitMode;
-use super::operations::{ANONYMOUS, ClaimOptions, MAX_PENDING, Reply};
+use super::operations::{ANONYMOUS, ClaimOptions, IpamReply, MAX_PENDING};
 use super::ring::Ring;
-use super::sim::{FakeContext, Sent, UNIX, peer};
+use super::sim::{FakeContext, SentMessage, UNIX, peer};
 use crate::IfReachable;
 use crate::OwnerKind;
 
@@ -39,13 +39,13 @@ pub(super) fn config(index: usize, allocation_range: &str, mode: InitMode) -> Co
 }
 
 /// Allocators of several peers in one process. Messages arrive at once and in order.
-pub(super) struct Net {
+pub(super) struct AllocatorNetwork {
     pub(crate) allocators: Vec<Allocator>,
     pub(crate) out: FakeContext,
     pub(crate) cut_off: Vec<usize>,
 }
 
-impl Net {
+impl AllocatorNetwork {
     pub(crate) fn new(allocation_range: &str, targets: usize, modes: &[InitMode]) -> Self {
         let allocators = modes
             .iter()
@@ -82,11 +82,14 @@ impl Net {
     ) -> R {
         let result = run(&mut self.allocators[n], &mut self.out);
 
-        let mut queue: VecDeque<(usize, Sent)> = self.out.sent.drain(..).map(|s| (n, s)).collect();
+        let mut queue: VecDeque<(usize, SentMessage)> =
+            self.out.sent.drain(..).map(|s| (n, s)).collect();
         while let Some((from, sent)) = queue.pop_front() {
             let (to, payload) = match sent {
-                Sent::Unicast(to, payload) => (vec![to.as_u64() as usize - 1], Some(payload)),
-                Sent::Broadcast => (
+                SentMessage::Unicast(to, payload) => {
+                    (vec![to.as_u64() as usize - 1], Some(payload))
+                }
+                SentMessage::Broadcast => (
                     (0..self.allocators.len()).filter(|t| *t != from).collect(),
                     None,
                 ),
@@ -175,14 +178,14 @@ impl Net {
     }
 }
 
-pub(super) fn format_reply(reply: Reply) -> String {
+pub(super) fn format_reply(reply: IpamReply) -> String {
     match reply {
-        Reply::Allocated(cidr) => cidr.to_string(),
-        Reply::Done => "done".to_owned(),
-        Reply::Cancelled => "cancelled".to_owned(),
-        Reply::Removed(count) => count.to_string(),
-        Reply::Adopted(adopted) => format!("{adopted:?}"),
-        Reply::Failed(error) => error.to_string(),
+        IpamReply::Allocated(cidr) => cidr.to_string(),
+        IpamReply::Done => "done".to_owned(),
+        IpamReply::Cancelled => "cancelled".to_owned(),
+        IpamReply::Removed(count) => count.to_string(),
+        IpamReply::Adopted(adopted) => format!("{adopted:?}"),
+        IpamReply::Failed(error) => error.to_string(),
     }
 }
 
@@ -193,7 +196,7 @@ pub(super) fn some(text: &str) -> Option<String> {
 /// Example of control.md A.7.
 #[test]
 fn example_of_the_specification() {
-    let mut net = Net::new(
+    let mut net = AllocatorNetwork::new(
         "10.2.0.0/16",
         1,
         &[InitMode::default(), InitMode::default()],
@@ -229,7 +232,8 @@ fn example_of_the_specification() {
         [cidr("10.2.0.0/16").range()]
     );
 
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default(), InitMode::Observer]);
+    let mut net =
+        AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default(), InitMode::Observer]);
     net.out.is_weave_net = true;
     assert_eq!(
         net.allocate(1, "first", "10.2.0.0/16"),
@@ -237,11 +241,12 @@ fn example_of_the_specification() {
     );
 }
 
-/// The addresses and the ring match those of three Weave Net peers, of which the first one started alone.
+/// The addresses and the ring match those of three Weave Net peers, of which the first one started
+/// alone.
 #[test]
 fn allocation_matches_three_weave_net_peers() {
     let seed = |n| InitMode::Seed(vec![peer(n)]);
-    let mut net = Net::new(
+    let mut net = AllocatorNetwork::new(
         "10.32.0.0/12",
         0,
         &[seed(0), InitMode::Observer, InitMode::Observer],
@@ -281,14 +286,16 @@ fn allocation_matches_three_weave_net_peers() {
 #[test]
 fn replies_match_weave_net() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
-    let mut net = Net::new("10.32.0.0/12", 0, &[seeds.clone(), seeds]);
+    let mut net = AllocatorNetwork::new("10.32.0.0/12", 0, &[seeds.clone(), seeds]);
     net.gossip();
     let subnet = "10.32.0.0/12";
     assert_eq!(net.allocate(0, "c1", subnet), some("10.32.0.1/12"));
     assert_eq!(net.allocate(0, "x1", subnet), some("10.32.0.2/12"));
     assert_eq!(net.allocate(0, "x1", "10.32.0.0/16"), some("10.32.0.2/16"));
 
-    let lookup = |net: &Net, subnet: Option<&str>| net.allocators[0].lookup("x1", subnet.map(cidr));
+    let lookup = |net: &AllocatorNetwork, subnet: Option<&str>| {
+        net.allocators[0].lookup("x1", subnet.map(cidr))
+    };
     assert_eq!(lookup(&net, Some("10.32.0.0/16")), [cidr("10.32.0.2/12")]);
     assert_eq!(lookup(&net, Some("10.33.0.0/16")), []);
     assert_eq!(lookup(&net, None), [cidr("10.32.0.2/12")]);
@@ -357,7 +364,7 @@ fn replies_match_weave_net() {
 #[test]
 fn claim_fails_if_the_owner_stays_unreachable() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
-    let mut net = Net::new("10.2.0.0/16", 0, &[seeds.clone(), seeds]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[seeds.clone(), seeds]);
     net.cut_off(1);
     assert_eq!(net.claim(0, "a", "10.2.200.1/16"), None);
     for _ in 0..4 {
@@ -395,7 +402,7 @@ fn claim_fails_if_the_owner_stays_unreachable() {
 
 #[test]
 fn requests_wait_for_consensus() {
-    let mut net = Net::new("10.32.0.0/12", 1, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.32.0.0/12", 1, &[InitMode::default()]);
     assert_eq!(net.status(0).paxos, None);
     assert_eq!(net.allocate(0, "zz", "10.32.0.0/12"), None);
     net.at(0, |a, out| a.prime(out, 9));
@@ -430,7 +437,7 @@ fn requests_wait_for_consensus() {
 #[test]
 fn an_observer_triggers_the_vote() {
     let count = InitMode::Consensus(Some(2));
-    let mut net = Net::new("10.2.0.0/16", 0, &[count.clone(), InitMode::Observer]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[count.clone(), InitMode::Observer]);
     assert_eq!(net.allocate(1, "a", "10.2.0.0/16"), None);
     assert_eq!(net.status(1).paxos.map(|p| p.elector), Some(false));
     assert_eq!(
@@ -447,7 +454,7 @@ fn an_observer_triggers_the_vote() {
 }
 
 /// Takes the replies of the first allocator, by request ID.
-fn take_formatted_replies(net: &mut Net) -> BTreeMap<u64, String> {
+fn take_formatted_replies(net: &mut AllocatorNetwork) -> BTreeMap<u64, String> {
     net.allocators[0]
         .take_replies()
         .into_iter()
@@ -456,7 +463,7 @@ fn take_formatted_replies(net: &mut Net) -> BTreeMap<u64, String> {
 }
 
 /// Returns the containers that have addresses from the first allocator, separated by spaces.
-fn owner_ids(net: &Net) -> String {
+fn owner_ids(net: &AllocatorNetwork) -> String {
     let ids: Vec<_> = net.allocators[0]
         .owned()
         .into_iter()
@@ -467,7 +474,7 @@ fn owner_ids(net: &Net) -> String {
 
 #[test]
 fn cancelled_requests_get_no_further_reply() {
-    let mut net = Net::new("10.2.0.0/16", 1, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 1, &[InitMode::default()]);
     net.at(0, |a, out| {
         a.allocate(out, 1, "a", cidr("10.2.0.0/16"), OwnerKind::Container);
         a.allocate(out, 2, "b", cidr("10.2.0.0/16"), OwnerKind::Container);
@@ -503,7 +510,7 @@ fn cancelled_requests_get_no_further_reply() {
 
 #[test]
 fn pending_operations_are_limited() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::Observer]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::Observer]);
     net.allocators[0].pending.ring_waiters = vec![0; MAX_PENDING];
     assert!(
         net.allocate(0, "a", "10.2.0.0/16")
@@ -519,7 +526,7 @@ fn pending_operations_are_limited() {
 
 #[test]
 fn dead_containers_keep_their_addresses_for_a_while() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default()]);
     for id in ["a", "b", "c", "d"] {
         net.allocate(0, id, "10.2.0.0/16");
     }
@@ -529,7 +536,8 @@ fn dead_containers_keep_their_addresses_for_a_while() {
     for id in ["a", "b", "c", "fixed"] {
         net.at(0, |a, out| a.container_died(out, id));
     }
-    // The address of a dead container is available at once outside the allocation range, but not inside.
+    // The address of a dead container is available at once outside the allocation range, but not
+    // inside.
     assert_eq!(net.claim(0, "e", "192.168.0.1/24"), some("done"));
     assert_eq!(
         net.claim(0, "e", "10.2.0.1/16"),
@@ -557,7 +565,7 @@ fn dead_containers_keep_their_addresses_for_a_while() {
 /// Another container may share the network namespace of a dead one (`--network container:`).
 #[test]
 fn an_address_on_an_interface_is_not_released() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default()]);
     let address = net.allocate(0, "a", "10.2.0.0/16").unwrap();
     let used = address.parse::<Cidr>().unwrap().addr;
     net.allocators[0].set_attached_addresses([used].into());
@@ -578,7 +586,7 @@ fn an_address_on_an_interface_is_not_released() {
 /// The interface disappears shortly after the container was removed.
 #[test]
 fn addresses_of_a_removed_container_are_released_without_delay() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default()]);
     let address = net.allocate(0, "a", "10.2.0.0/16").unwrap();
     let used = address.parse::<Cidr>().unwrap().addr;
 
@@ -595,12 +603,14 @@ fn addresses_of_a_removed_container_are_released_without_delay() {
 
 #[test]
 fn containers_that_died_without_contact_to_docker_are_released() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default()]);
     for id in ["a", "b", "c"] {
         net.allocate(0, id, "10.2.0.0/16");
     }
 
-    let died = |net: &mut Net| net.at(0, |a, out| a.containers_died_except(out, &["b".to_owned()]));
+    let died = |net: &mut AllocatorNetwork| {
+        net.at(0, |a, out| a.containers_died_except(out, &["b".to_owned()]))
+    };
     died(&mut net);
     net.out.now = Duration::from_secs(20);
     // A repeated report does not change the time of death. Container `c` has been restarted.
@@ -619,7 +629,7 @@ fn containers_that_died_without_contact_to_docker_are_released() {
 
 #[test]
 fn bad_unicasts_are_ignored() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default()]);
     net.allocate(0, "a", "10.2.0.0/16");
     let before = net.allocators[0].ring().clone();
 
@@ -641,10 +651,11 @@ fn bad_unicasts_are_ignored() {
     assert_eq!(net.allocators[0].messages_skipped(), 6);
 }
 
-/// Neither an undecodable message nor an invalid ring is used or forwarded, and the connection stays open.
+/// Neither an undecodable message nor an invalid ring is used or forwarded, and the connection
+/// stays open.
 #[test]
 fn bad_gossip_is_skipped() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default()]);
     net.allocate(0, "a", "10.2.0.0/16");
     let before = net.allocators[0].ring().clone();
 
@@ -652,10 +663,10 @@ fn bad_gossip_is_skipped() {
     ring.peer = peer(1);
     ring.entries[0].token = ip("10.9.0.0");
     ring.entries[0].version += 9;
-    let state = State {
+    let state = IpamStateMessage {
         nicknames: BTreeMap::from([(peer(7), "bad".to_owned())]),
         ring: Some(ring),
-        ..State::default()
+        ..IpamStateMessage::default()
     };
 
     let allocator = &mut net.allocators[0];
@@ -674,7 +685,7 @@ fn bad_gossip_is_skipped() {
     assert_eq!(allocator.peers.nicknames.len(), 1);
 }
 
-fn rejection(mut ours: Allocator, theirs: &mut Net) -> String {
+fn rejection(mut ours: Allocator, theirs: &mut AllocatorNetwork) -> String {
     let state = theirs.encode_state(0);
     assert!(matches!(ours.on_gossip(&mut theirs.out, &state), Ok(None)));
     ours.conflicts().next().unwrap().text.clone()
@@ -682,7 +693,7 @@ fn rejection(mut ours: Allocator, theirs: &mut Net) -> String {
 
 #[test]
 fn incompatible_rings_are_reported_as_conflicts() {
-    let mut net = Net::new("10.32.0.0/12", 0, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.32.0.0/12", 0, &[InitMode::default()]);
     net.allocate(0, "a", "10.32.0.0/12");
     let seeded = Allocator::new(
         config(1, "10.32.0.0/12", InitMode::Seed(vec![peer(1), peer(2)])),
@@ -702,7 +713,7 @@ fn incompatible_rings_are_reported_as_conflicts() {
 }
 
 /// Returns the state as saved in an empty store.
-fn persist(allocator: &mut Allocator) -> Persisted {
+fn persist(allocator: &mut Allocator) -> PersistedIpam {
     let mut saved = None;
     allocator.take_changes().unwrap().apply(&mut saved);
     saved.unwrap()
@@ -710,7 +721,7 @@ fn persist(allocator: &mut Allocator) -> Persisted {
 
 #[test]
 fn state_survives_a_restart() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default()]);
     assert_eq!(net.allocators[0].take_changes(), None);
     net.allocate(0, "a", "10.2.0.0/16");
     let saved = persist(&mut net.allocators[0]);
@@ -731,7 +742,7 @@ fn state_survives_a_restart() {
     );
     assert_eq!(
         same.take_replies()[0].1,
-        Reply::Allocated(cidr("10.2.0.2/16"))
+        IpamReply::Allocated(cidr("10.2.0.2/16"))
     );
 
     // With another peer name or allocation range, the saved state is replaced.
@@ -760,8 +771,8 @@ fn exchange(from: &mut Allocator, to: &mut Allocator, out: &mut FakeContext) {
     to.on_broadcast(out, peer(7), &state).unwrap();
 }
 
-/// Two of three voters decide. The second one remembers its promise after a restart, so the second and the third cannot
-/// reach a different decision.
+/// Two of three voters decide. The second one remembers its promise after a restart, so the second
+/// and the third cannot reach a different decision.
 #[test]
 fn a_restarted_voter_keeps_its_promise() {
     let mode = InitMode::Consensus(Some(3));
@@ -802,7 +813,7 @@ fn a_restarted_voter_keeps_its_promise() {
 fn a_departing_peer_hands_over_its_space() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
     let modes = [seeds.clone(), seeds, InitMode::Observer];
-    let mut net = Net::new("10.2.0.0/16", 0, &modes);
+    let mut net = AllocatorNetwork::new("10.2.0.0/16", 0, &modes);
     net.gossip();
     net.allocate(0, "a", "10.2.0.0/16");
 
@@ -829,7 +840,7 @@ fn a_departing_peer_hands_over_its_space() {
 #[test]
 fn a_departure_is_unconfirmed_while_the_heir_does_not_answer() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
-    let mut net = Net::new("10.2.0.0/24", 0, &[seeds.clone(), seeds]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/24", 0, &[seeds.clone(), seeds]);
     net.gossip();
 
     // A peer that cannot save changes ignores requests for space.
@@ -845,10 +856,10 @@ fn a_departure_is_unconfirmed_while_the_heir_does_not_answer() {
 #[test]
 fn grants_to_a_departed_peer_are_returned() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
-    let mut net = Net::new("10.2.0.0/24", 0, &[seeds.clone(), seeds]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/24", 0, &[seeds.clone(), seeds]);
     net.gossip();
     net.at(0, |a, out| a.depart(out));
-    let late = Unicast::SpaceRequest(cidr("10.2.0.0/24").range()).encode(UNIX);
+    let late = IpamUnicast::SpaceRequest(cidr("10.2.0.0/24").range()).encode(UNIX);
     net.at(1, |a, out| a.on_unicast(out, peer(0), &late))
         .unwrap();
     assert_eq!(
@@ -861,7 +872,7 @@ fn grants_to_a_departed_peer_are_returned() {
 #[test]
 fn lost_ranges_are_not_allocated() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
-    let mut net = Net::new("10.2.0.0/24", 0, &[seeds]);
+    let mut net = AllocatorNetwork::new("10.2.0.0/24", 0, &[seeds]);
     net.allocators[0].on_peer_unreachable(peer(1));
     assert_eq!(net.at(0, |a, out| a.take_over(out, peer(1))), 128);
     assert_eq!(net.allocate(0, "a", "10.2.0.128/25"), some("10.2.0.129/25"));
@@ -869,9 +880,9 @@ fn lost_ranges_are_not_allocated() {
     let mut theirs: Ring = net.allocators[0].ring().clone();
     theirs.entries[0].peer = peer(1);
     theirs.entries[0].version += 50;
-    let state = State {
+    let state = IpamStateMessage {
         ring: Some(theirs),
-        ..State::default()
+        ..IpamStateMessage::default()
     };
 
     net.out.known.insert(peer(1));
@@ -896,12 +907,13 @@ fn lost_ranges_are_not_allocated() {
 
 #[test]
 fn nicknames_follow_the_topology() {
-    let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default(), InitMode::Observer]);
+    let mut net =
+        AllocatorNetwork::new("10.2.0.0/16", 0, &[InitMode::default(), InitMode::Observer]);
     let unknown_peers = (2..9).map(|n| (peer(n), "x".to_owned()));
     let renamed = [(peer(0), "not-me".to_owned())];
-    let state = State {
+    let state = IpamStateMessage {
         nicknames: unknown_peers.chain(renamed).collect(),
-        ..State::default()
+        ..IpamStateMessage::default()
     };
 
     net.at(0, |a, out| {
@@ -932,10 +944,11 @@ fn an_owner_that_leaves_before_it_has_gossiped_keeps_its_nickname() {
     assert_eq!(entries[1].nickname, "short-lived");
 }
 
-/// Processes the recorded messages of three Weave Net peers during vote, allocation, claims and donations.
+/// Processes the recorded messages of three Weave Net peers during vote, allocation, claims and
+/// donations.
 #[test]
 fn recorded_weave_net_messages_are_understood() {
-    use weave_mesh::message::Message;
+    use weave_mesh::message::MeshMessage;
     use weave_testkit::capture;
     let mut allocator = Allocator::new(config(8, "10.32.0.0/24", InitMode::Observer), None);
     let mut out = FakeContext::default();
@@ -944,10 +957,10 @@ fn recorded_weave_net_messages_are_understood() {
     for stream in capture::streams(capture::IPAM).values() {
         let (_, _, bodies) = capture::parts(stream);
         for body in bodies.iter().skip(1) {
-            let (kind, envelope) = match Message::decode(body) {
-                Ok(Some(Message::Gossip(envelope))) => (0, envelope),
-                Ok(Some(Message::Broadcast(envelope))) => (1, envelope),
-                Ok(Some(Message::Unicast { envelope, .. })) => (2, envelope),
+            let (kind, envelope) = match MeshMessage::decode(body) {
+                Ok(Some(MeshMessage::Gossip(envelope))) => (0, envelope),
+                Ok(Some(MeshMessage::Broadcast(envelope))) => (1, envelope),
+                Ok(Some(MeshMessage::Unicast { envelope, .. })) => (2, envelope),
                 _ => continue,
             };
             if envelope.channel != CHANNEL {
@@ -957,14 +970,14 @@ fn recorded_weave_net_messages_are_understood() {
             counts[kind] += 1;
             let payload = &envelope.payload;
             if kind == 2 {
-                let message = Unicast::decode(payload).unwrap();
-                assert_eq!(Unicast::decode(&message.encode(UNIX)), Ok(message));
+                let message = IpamUnicast::decode(payload).unwrap();
+                assert_eq!(IpamUnicast::decode(&message.encode(UNIX)), Ok(message));
                 allocator
                     .on_unicast(&mut out, envelope.source, payload)
                     .unwrap();
             } else {
-                let state = State::decode(payload).unwrap();
-                assert_eq!(State::decode(&state.encode(UNIX)), Ok(state));
+                let state = IpamStateMessage::decode(payload).unwrap();
+                assert_eq!(IpamStateMessage::decode(&state.encode(UNIX)), Ok(state));
                 allocator.on_gossip(&mut out, payload).unwrap();
             }
         }
@@ -988,7 +1001,7 @@ fn recorded_weave_net_messages_are_understood() {
 #[test]
 fn addresses_that_no_container_needs_leave_half_of_a_subnet_free() {
     let subnet = "10.2.0.0/27";
-    let mut net = Net::new(subnet, 1, &[InitMode::default(), InitMode::default()]);
+    let mut net = AllocatorNetwork::new(subnet, 1, &[InitMode::default(), InitMode::default()]);
     let mut used = 0;
     for host in 0..2 {
         net.allocate(host, "first", subnet).unwrap();

@@ -1,6 +1,7 @@
-//! Sizing of address blocks by demand (control.md 1.21). A host keeps a reserve, so that it can start containers while it is cut off, and returns the blocks that it does not use.
+//! Sizing of address blocks by demand (control.md 1.21). A host keeps a reserve, so that it can
+//! start containers while it is cut off, and returns the blocks that it does not use.
 //!
-//! `Allocator::balance` requests and returns blocks according to the caller's `Needs`.
+//! `Allocator::balance` requests and returns blocks according to the caller's `SpaceNeeds`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,18 +13,20 @@ use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::message::Unicast;
+use super::message::IpamUnicast;
 use super::mode::InitMode;
-use super::ring::Entry;
+use super::ring::AddressRingEntry;
 use super::space::span;
 
 /// Size of a host's first block in a subnet of at least 4,096 addresses.
 const FIRST_BLOCK: u32 = 64;
 const MIN_BLOCK: u32 = 4;
 const MAX_BLOCK: u32 = 1024;
-/// Factor by which a range must be larger than a block to count as the one from which the block was cut.
+/// Factor by which a range must be larger than a block to count as the one from which the block was
+/// cut.
 const SOURCE_FACTOR: u32 = 4;
-/// Number of free addresses that a host must have to be asked for a reserve. Without it, hosts would trade the last ones.
+/// Number of free addresses that a host must have to be asked for a reserve. Without it, hosts
+/// would trade the last ones.
 const MIN_FREE: u32 = 8;
 /// First and longest delay before a request is repeated.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -31,13 +34,13 @@ const MAX_DELAY: Duration = Duration::from_secs(300);
 /// Interval at which unused blocks are returned.
 const RETURN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Number of unused blocks in custom subnets that a permanent host keeps. With them, a project that was taken down gets its
-/// subnet and its static addresses back while no admin is reachable.
+/// Number of unused blocks in custom subnets that a permanent host keeps. With them, a project that
+/// was taken down gets its subnet and its static addresses back while no admin is reachable.
 const MAX_KEPT_BLOCKS: usize = 128;
 
 /// Space that a host keeps besides a reserve in the subnets of its addresses.
 #[derive(Debug, Default)]
-pub struct Needs {
+pub struct SpaceNeeds {
     /// Further subnets with a reserve.
     pub subnets: Vec<Cidr>,
     /// Range that is not returned, although it is unused.
@@ -48,18 +51,21 @@ pub struct Needs {
 
 /// Requests that have not been met yet.
 #[derive(Debug, Default)]
-pub(super) struct Blocks {
-    /// Time of the last request ahead of need, and the delay until the next one, by donor and subnet.
+pub(super) struct BlockRequests {
+    /// Time of the last request ahead of need, and the delay until the next one, by donor and
+    /// subnet.
     asked: BTreeMap<(PeerName, Cidr), (Now, Duration)>,
     /// Time of the unanswered request for waiting allocations, by subnet.
     pub(crate) awaited: BTreeMap<Cidr, Now>,
-    /// Donors that have refused such a request since the last tick or change of the ring, with the subnet.
+    /// Donors that have refused such a request since the last tick or change of the ring, with the
+    /// subnet.
     pub(crate) refused: BTreeSet<(PeerName, Cidr)>,
     next_return: Option<Now>,
 }
 
 impl Allocator {
-    /// Returns the size of this host's next block in a subnet: about as many addresses as it needs there already.
+    /// Returns the size of this host's next block in a subnet: about as many addresses as it needs
+    /// there already.
     pub(super) fn block_size(&self, subnet: Cidr) -> u32 {
         let size = subnet.range().size();
         let waiting = self
@@ -81,8 +87,8 @@ impl Allocator {
             .next_power_of_two()
     }
 
-    /// Returns the size of the reserves with which the permanent members together have about a quarter of a subnet of `size`
-    /// addresses. The admins have the rest, and may be down.
+    /// Returns the size of the reserves with which the permanent members together have about a
+    /// quarter of a subnet of `size` addresses. The admins have the rest, and may be down.
     fn fair_share(&self, size: u32) -> u32 {
         let Some(members) = self.members() else {
             return 0;
@@ -105,9 +111,9 @@ impl Allocator {
         count: u32,
     ) -> bool {
         let request = if out.is_weave_net(donor) {
-            Unicast::SpaceRequest(subnet.range())
+            IpamUnicast::SpaceRequest(subnet.range())
         } else {
-            Unicast::BlockRequest(subnet.range(), count)
+            IpamUnicast::BlockRequest(subnet.range(), count)
         };
         self.send(out, donor, &request).is_ok()
     }
@@ -124,7 +130,8 @@ impl Allocator {
         let mut donors = self
             .ring
             .peers_with_space(subnet.host_range(), &mut self.rng);
-        // Ask admins first, because a member could give one block to two hosts. After a tick, drop that preference, as the admin may hang.
+        // Ask admins first, because a member could give one block to two hosts. After a tick, drop
+        // that preference, as the admin may hang.
         let is_new = self.pending.allocates_since.is_none();
         donors.sort_by_key(|donor| !(is_new && self.is_admin(*donor)));
 
@@ -159,8 +166,9 @@ impl Allocator {
         }
     }
 
-    /// Returns a reachable, permanent weave host with a range in the subnet that has at least `least` free addresses: this
-    /// host's lessor, to which blocks return, or else the admin or other host with the most.
+    /// Returns a reachable, permanent weave host with a range in the subnet that has at least
+    /// `least` free addresses: this host's lessor, to which blocks return, or else the admin or
+    /// other host with the most.
     fn donor(&self, out: &dyn ChannelContext, subnet: Cidr, least: u32) -> Option<PeerName> {
         let all = self.ring.range;
         let range = span(
@@ -182,8 +190,9 @@ impl Allocator {
             .map(|(_, entry)| entry.peer)
     }
 
-    /// Returns whether this host exchanges blocks with the owner of an entry when no allocation waits.
-    fn is_partner(&self, out: &dyn ChannelContext, entry: &Entry) -> bool {
+    /// Returns whether this host exchanges blocks with the owner of an entry when no allocation
+    /// waits.
+    fn is_partner(&self, out: &dyn ChannelContext, entry: &AddressRingEntry) -> bool {
         entry.peer != self.config.name
             && entry.lessor.is_none()
             && out.is_known(entry.peer)
@@ -201,9 +210,9 @@ impl Allocator {
             && self.pending.count() == 0
     }
 
-    /// Fills this host's reserves, and returns the blocks that it does not need. Must be called after changes of the ring
-    /// or the addresses, and every few seconds.
-    pub fn balance(&mut self, out: &mut dyn ChannelContext, needs: &Needs) {
+    /// Fills this host's reserves, and returns the blocks that it does not need. Must be called
+    /// after changes of the ring or the addresses, and every few seconds.
+    pub fn balance(&mut self, out: &mut dyn ChannelContext, needs: &SpaceNeeds) {
         // An observer stays without space until it has a container.
         let is_observer = self.config.mode == InitMode::Observer && !self.is_ephemeral();
         if !self.may_rearrange() || (is_observer && !self.ring.owns(self.config.name)) {
@@ -228,7 +237,8 @@ impl Allocator {
         }
     }
 
-    /// Returns the donor, the subnet and the number of addresses to ask for, if the reserve in a subnet is too small.
+    /// Returns the donor, the subnet and the number of addresses to ask for, if the reserve in a
+    /// subnet is too small.
     fn reserve_request(
         &self,
         out: &dyn ChannelContext,
@@ -272,9 +282,9 @@ impl Allocator {
         }
     }
 
-    /// Returns the entry from which a block was probably cut: the nearest one below that is much larger, as donors give
-    /// their highest addresses. `None` if the range is no block.
-    fn source_of_block(&self, block: Range) -> Option<&Entry> {
+    /// Returns the entry from which a block was probably cut: the nearest one below that is much
+    /// larger, as donors give their highest addresses. `None` if the range is no block.
+    fn source_of_block(&self, block: Range) -> Option<&AddressRingEntry> {
         if block.size() > MAX_BLOCK {
             return None;
         }
@@ -306,7 +316,8 @@ impl Allocator {
             .min(hosts.end)
             .saturating_sub(block.start.max(hosts.start));
 
-        // Stay above the level at which the reserve is refilled, or the block would come back at once.
+        // Stay above the level at which the reserve is refilled, or the block would come back at
+        // once.
         lost == 0 || self.space.count_free(hosts) - lost >= self.block_size(subnet) * 3 / 4
     }
 

@@ -1,12 +1,14 @@
 //! Vote on the first IPAM ring: which peers must take part, and when (control.md 1.11).
 //!
-//! Weave Net requires a majority of the peers named on the command line. In a chain or a star, that is too few: two
-//! peers without targets would each create a ring of their own, although a third peer connects them. Here, all peers in
-//! the topology must vote, except observers. Peers that do not answer (stopped, or without IP allocation) are left out
-//! after [`MAX_WAIT`]. After a further [`MAX_WAIT_FOR_MISSING`], a majority of the voters is enough.
+//! Weave Net requires a majority of the peers named on the command line. In a chain or a star, that
+//! is too few: two peers without targets would each create a ring of their own, although a third
+//! peer connects them. Here, all peers in the topology must vote, except observers. Peers that do
+//! not answer (stopped, or without IP allocation) are left out after [`MAX_WAIT`]. After a further
+//! [`MAX_WAIT_FOR_MISSING`], a majority of the voters is enough.
 //!
-//! A host that has had a ring and lost it is stricter, because a peer that does not answer may still have that ring: it
-//! votes only while all peers that it knows of are connected and vote too, however long that takes.
+//! A host that has had a ring and lost it is stricter, because a peer that does not answer may
+//! still have that ring: it votes only while all peers that it knows of are connected and vote too,
+//! however long that takes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,13 +30,13 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(5);
 const MAX_WAIT_FOR_MISSING: Duration = Duration::from_secs(30);
 /// Interval between two checks whether the topology is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between two checks by a host that has lost its ring, and the time that it gives the list of its addresses
-/// to reach all peers before its vote.
+/// Interval between two checks by a host that has lost its ring, and the time that it gives the
+/// list of its addresses to reach all peers before its vote.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Growth of the highest accepted round number per second since 1970, far above the real rate. Higher rounds are
-/// ignored: a forged maximum could never be outbid, and would block the vote. As the limit keeps growing, any accepted
-/// round can be outbid a moment later.
+/// Growth of the highest accepted round number per second since 1970, far above the real rate.
+/// Higher rounds are ignored: a forged maximum could never be outbid, and would block the vote. As
+/// the limit keeps growing, any accepted round can be outbid a moment later.
 const ROUNDS_PER_SECOND: u64 = 1 << 20;
 
 /// Returns the highest round accepted at the current time.
@@ -47,7 +49,7 @@ fn last_round(out: &dyn ChannelContext) -> u64 {
 
 /// Progress towards the first ring.
 #[derive(Debug, Default)]
-pub(super) struct Bootstrap {
+pub(super) struct RingBootstrap {
     /// State of the vote. `None` for observers, and once a ring exists.
     pub(crate) paxos: Option<Paxos>,
     /// Whether this peer needs a ring and none exists.
@@ -66,7 +68,7 @@ pub(super) struct Bootstrap {
     announced: Option<(BTreeSet<PeerName>, Now)>,
 }
 
-impl Bootstrap {
+impl RingBootstrap {
     fn time_waited(&mut self, now: Now) -> Duration {
         now.saturating_sub(*self.since.get_or_insert(now))
     }
@@ -78,12 +80,14 @@ impl Bootstrap {
 }
 
 impl Allocator {
-    /// Records that this host has belonged to a ring, whose addresses may be in use even if it is not saved here.
+    /// Records that this host has belonged to a ring, whose addresses may be in use even if it is
+    /// not saved here.
     pub fn set_had_ring(&mut self) {
         self.lifecycle.had_ring = true;
     }
 
-    /// Records that the addresses of all attached containers are claimed. A host that has lost its ring then asks for one.
+    /// Records that the addresses of all attached containers are claimed. A host that has lost its
+    /// ring then asks for one.
     pub fn on_attached_claimed(&mut self, out: &mut dyn ChannelContext) {
         self.lifecycle.knows_attached = true;
         if self.lifecycle.had_ring {
@@ -91,8 +95,8 @@ impl Allocator {
         }
     }
 
-    /// Returns whether this host has lost its ring, and must not yet help to create another one, not even by saying that
-    /// it is an observer.
+    /// Returns whether this host has lost its ring, and must not yet help to create another one,
+    /// not even by saying that it is an observer.
     pub(super) fn awaits_cluster(&mut self, out: &dyn ChannelContext) -> bool {
         if !self.lifecycle.had_ring {
             return false;
@@ -134,7 +138,8 @@ impl Allocator {
         self.propose(out);
     }
 
-    /// Returns the number of votes that Weave Net requires: a majority of the expected number of peers.
+    /// Returns the number of votes that Weave Net requires: a majority of the expected number of
+    /// peers.
     fn expected_quorum(&self, out: &dyn ChannelContext) -> usize {
         match self.config.mode {
             InitMode::Consensus(Some(peers)) => quorum(peers),
@@ -142,7 +147,8 @@ impl Allocator {
         }
     }
 
-    /// Returns whether there is no ring, and a request for an address can be expected to create one without delay.
+    /// Returns whether there is no ring, and a request for an address can be expected to create one
+    /// without delay.
     pub(super) fn can_create_ring(&self, out: &dyn ChannelContext) -> bool {
         if self.has_host_keys() {
             return self.ring.is_empty() && self.is_first_signer(out) && !self.lifecycle.had_ring;
@@ -160,7 +166,8 @@ impl Allocator {
         !is_stuck && !known.missing && voters >= self.expected_quorum(out)
     }
 
-    /// Proposes a ring as soon as the topology is complete. An observer asks other peers for their ring.
+    /// Proposes a ring as soon as the topology is complete. An observer asks other peers for their
+    /// ring.
     pub(super) fn propose(&mut self, out: &mut dyn ChannelContext) {
         if self.has_host_keys() {
             return self.create_signed_ring(out);
@@ -191,7 +198,8 @@ impl Allocator {
         let paxos = self.bootstrap.paxos.as_mut();
         let has_changed = paxos.is_some_and(|paxos| paxos.update_until(nodes, last));
         if has_changed && !self.vote(out) {
-            // The vote is postponed. Tell the sender that this peer is a voter, or the others would decide without it.
+            // The vote is postponed. Tell the sender that this peer is a voter, or the others would
+            // decide without it.
             if let Some(sender) = sender {
                 self.send_state(out, sender);
             }
@@ -204,7 +212,8 @@ impl Allocator {
             return false;
         }
 
-        // Other proposers are content with a majority. A peer that has made no promise may be waiting for the ring.
+        // Other proposers are content with a majority. A peer that has made no promise may be
+        // waiting for the ring.
         if self.lifecycle.had_ring
             && let Some(paxos) = self.bootstrap.paxos.as_ref()
         {
@@ -223,8 +232,8 @@ impl Allocator {
         true
     }
 
-    /// Returns whether this peer may vote. A vote before the topology is complete could help to create a
-    /// second ring.
+    /// Returns whether this peer may vote. A vote before the topology is complete could help to
+    /// create a second ring.
     fn may_vote(&mut self, out: &dyn ChannelContext) -> bool {
         if self.lifecycle.read_only {
             // A vote must be saved, so check again later.

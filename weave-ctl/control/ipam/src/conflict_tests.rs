@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use weave_mesh::channel::{Channel, Neighbour};
 
-use super::adopt::Adopted;
+use super::adopt::AdoptionOutcome;
 use super::allocator::Allocator;
-use super::allocator_tests::{Net, cidr, config, format_reply};
+use super::allocator_tests::{AllocatorNetwork, cidr, config, format_reply};
 use super::conflicts::MAX_CONFLICTS;
 use super::mode::InitMode;
-use super::operations::Reply;
+use super::operations::IpamReply;
 use super::sim::{FakeContext, UNIX, peer};
 use crate::OwnerKind;
 
@@ -21,8 +21,8 @@ fn seed(n: usize) -> InitMode {
 }
 
 /// Two peers that created separate rings, each with containers, and then connected.
-fn two_clusters() -> Net {
-    let mut net = Net::new(SUBNET, 0, &[seed(0), seed(1)]);
+fn two_clusters() -> AllocatorNetwork {
+    let mut net = AllocatorNetwork::new(SUBNET, 0, &[seed(0), seed(1)]);
     // The first two addresses are in use on both sides.
     for (n, ids) in [(0, &["a1", "a2"][..]), (1, &["b1", "b2", "b3", "b4"][..])] {
         for id in ids {
@@ -50,12 +50,12 @@ fn owned_addresses(list: &[(&str, &str)]) -> Vec<(String, weave_types::address::
         .collect()
 }
 
-fn adopted(net: &mut Net, n: usize, from: Option<&str>) -> Adopted {
+fn adopted(net: &mut AllocatorNetwork, n: usize, from: Option<&str>) -> AdoptionOutcome {
     net.at(n, |a, out| a.adopt(out, 9, from));
     for _ in 0..3 {
         if let Some((_, reply)) = net.allocators[n].take_replies().pop() {
             match reply {
-                Reply::Adopted(adopted) => return adopted,
+                IpamReply::Adopted(adopted) => return adopted,
                 other => panic!("{}", format_reply(other)),
             }
         }
@@ -72,7 +72,7 @@ fn a_conflict_is_reported_until_the_other_side_is_reset() {
                 ours: [00:00:00:00:00:01(host1)])";
     assert_eq!(texts(&net.allocators[0]), [text]);
 
-    let since = |net: &Net| net.status(0).conflicts[0].since_seconds;
+    let since = |net: &AllocatorNetwork| net.status(0).conflicts[0].since_seconds;
     net.out.now += Duration::from_secs(40);
     net.gossip();
     assert_eq!(since(&net), 40);
@@ -106,7 +106,7 @@ fn a_conflict_is_reported_until_the_other_side_is_reset() {
 }
 
 /// Delivers all messages of the takeover channel.
-fn deliver_takeover_messages(net: &mut Net) {
+fn deliver_takeover_messages(net: &mut AllocatorNetwork) {
     for _ in 0..3 {
         for from in 0..net.allocators.len() {
             for (to, message) in net.allocators[from].take_takeover_messages() {
@@ -159,9 +159,9 @@ fn a_duplicate_address_is_reported_with_both_containers() {
 
 #[test]
 fn conflicts_are_limited_and_expire() {
-    let mut net = Net::new(SUBNET, 0, &[seed(0)]);
+    let mut net = AllocatorNetwork::new(SUBNET, 0, &[seed(0)]);
     for n in 1..=MAX_CONFLICTS + 5 {
-        let mut other = Net::new(SUBNET, 0, &[]);
+        let mut other = AllocatorNetwork::new(SUBNET, 0, &[]);
         other
             .allocators
             .push(Allocator::new(config(n, SUBNET, seed(n)), None));
@@ -237,14 +237,14 @@ fn adopting_a_ring_keeps_addresses_that_are_free_there() {
     );
 }
 
-/// Two peers adopt the ring of a third one, one after the other. No conflict remains, even without further
-/// messages.
+/// Two peers adopt the ring of a third one, one after the other. No conflict remains, even without
+/// further messages.
 #[test]
 fn successive_adoptions_leave_no_conflict() {
     let ours = InitMode::Seed(vec![peer(1), peer(2)]);
-    let mut net = Net::new(SUBNET, 0, &[seed(0), ours.clone(), ours]);
+    let mut net = AllocatorNetwork::new(SUBNET, 0, &[seed(0), ours.clone(), ours]);
     net.gossip();
-    let count = |net: &Net, n: usize| net.status(n).conflicts.len();
+    let count = |net: &AllocatorNetwork, n: usize| net.status(n).conflicts.len();
     assert_eq!([0, 1, 2].map(|n| count(&net, n)), [2, 1, 1]);
 
     adopted(&mut net, 1, Some("host1"));
@@ -289,7 +289,7 @@ fn an_adoption_survives_a_restart() {
 
 #[test]
 fn a_ring_of_another_range_cannot_be_adopted() {
-    let mut net = Net::new(SUBNET, 0, &[seed(0), seed(1)]);
+    let mut net = AllocatorNetwork::new(SUBNET, 0, &[seed(0), seed(1)]);
     net.allocators[1] = Allocator::new(config(1, "10.3.0.0/24", InitMode::default()), None);
     net.gossip();
     assert_eq!(texts(&net.allocators[1]).len(), 1);
@@ -307,7 +307,7 @@ fn a_ring_of_another_range_cannot_be_adopted() {
 #[test]
 fn a_returning_peer_recovers_free_addresses() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
-    let mut net = Net::new(SUBNET, 0, &[seeds.clone(), seeds]);
+    let mut net = AllocatorNetwork::new(SUBNET, 0, &[seeds.clone(), seeds]);
     net.gossip();
     assert_eq!(net.allocate(1, "b1", SUBNET).unwrap(), "10.2.0.128/24");
     assert_eq!(net.allocate(1, "b2", SUBNET).unwrap(), "10.2.0.129/24");
@@ -338,12 +338,12 @@ fn a_returning_peer_recovers_free_addresses() {
     assert_eq!(net.status(0).conflicts, []);
 }
 
-/// A Weave Net peer would refuse the ring and close the connection. The conflict is reported after two
-/// states, and no more gossip is sent to that peer.
+/// A Weave Net peer would refuse the ring and close the connection. The conflict is reported after
+/// two states, and no more gossip is sent to that peer.
 #[test]
 fn a_returning_weave_net_peer_causes_a_conflict() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
-    let mut net = Net::new(SUBNET, 0, &[seeds.clone(), seeds]);
+    let mut net = AllocatorNetwork::new(SUBNET, 0, &[seeds.clone(), seeds]);
     net.gossip();
     net.allocate(1, "b1", SUBNET);
     let theirs = net.encode_state(1);
@@ -382,7 +382,7 @@ fn a_returning_weave_net_peer_causes_a_conflict() {
 fn clock_offsets_of_neighbours_are_reported() {
     let mut net = two_clusters();
     let state = net.encode_state(1);
-    let payload = super::message::State::decode(&state)
+    let payload = super::message::IpamStateMessage::decode(&state)
         .unwrap()
         .encode(UNIX + 3600);
 

@@ -1,8 +1,8 @@
-//! Conflicts: IPAM rings of other peers that cannot be merged with this peer's (control.md 1.8). Conflicts are
-//! recorded and reported, and do not close the connection.
+//! Conflicts: IPAM rings of other peers that cannot be merged with this peer's (control.md 1.8).
+//! Conflicts are recorded and reported, and do not close the connection.
 //!
-//! Topology and traffic still cross between both sides. IPAM data does not, until the cause is removed: one
-//! side was reset or adopted the other's ring (`adopt.rs`).
+//! Topology and traffic still cross between both sides. IPAM data does not, until the cause is
+//! removed: one side was reset or adopted the other's ring (`adopt.rs`).
 
 use std::time::Duration;
 
@@ -13,26 +13,26 @@ use weave_types::address::Range;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::duplicates::Duplicates;
+use super::duplicates::DuplicateTracker;
 use super::ring::{Ring, RingError};
 
 /// Maximum number of conflicts remembered.
 pub(crate) const MAX_CONFLICTS: usize = 16;
-/// Time that a conflict outlives the connection to its peer, which may have closed the connection because of the
-/// conflict.
+/// Time that a conflict outlives the connection to its peer, which may have closed the connection
+/// because of the conflict.
 const EXPIRY: Duration = Duration::from_secs(600);
 
 /// Contradictions between this peer and others.
 #[derive(Debug, Default)]
 pub(super) struct Conflicts {
     /// Rings that cannot be merged with this peer's, the latest last.
-    pub(crate) rings: Vec<Conflict>,
-    pub(crate) duplicates: Duplicates,
+    pub(crate) rings: Vec<RingConflict>,
+    pub(crate) duplicates: DuplicateTracker,
 }
 
 /// Cause of a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RingConflictKind {
     /// Different peers in the first division.
     Seeds,
     /// Different `--ipalloc-range`.
@@ -45,12 +45,12 @@ pub(crate) enum Kind {
 
 /// Peer whose ring cannot be merged with this peer's.
 #[derive(Debug, Clone)]
-pub struct Conflict {
+pub struct RingConflict {
     pub peer: PeerName,
     /// Error text, worded as in Weave Net.
     pub text: String,
     pub(crate) since: Now,
-    pub(crate) kind: Kind,
+    pub(crate) kind: RingConflictKind,
     /// Latest ring received from the peer.
     pub(super) ring: Ring,
     /// Number of consecutive states that showed the conflict.
@@ -59,41 +59,41 @@ pub struct Conflict {
 }
 
 impl Conflicts {
-    fn end(&mut self, is_over: impl FnMut(&mut Conflict) -> bool) {
+    fn end(&mut self, is_over: impl FnMut(&mut RingConflict) -> bool) {
         for conflict in self
             .rings
             .extract_if(.., is_over)
-            .filter(Conflict::is_confirmed)
+            .filter(RingConflict::is_confirmed)
         {
             info!(peer = %conflict.peer, "the ring conflict is over");
         }
     }
 }
 
-impl Conflict {
+impl RingConflict {
     /// Returns advice for the administrator on the conflict.
     #[must_use]
     pub(crate) fn remedy(&self) -> String {
         match self.kind {
-            Kind::Range => "both sides need the same --ipalloc-range: on the side that is to change, \
+            RingConflictKind::Range => "both sides need the same --ipalloc-range: on the side that is to change, \
                             'weave reset' and 'weave join'; without host keys, launch with the password and the other's range"
                 .to_owned(),
-            Kind::Seeds | Kind::Entries | Kind::Refused => {
+            RingConflictKind::Seeds | RingConflictKind::Entries | RingConflictKind::Refused => {
                 "'weave doctor' tells which side is to give up its address ring, and how".to_owned()
             }
         }
     }
 
-    /// Returns whether the conflict is confirmed. Two messages that cross can look like a refusal, so a
-    /// refusal must be seen twice.
+    /// Returns whether the conflict is confirmed. Two messages that cross can look like a refusal,
+    /// so a refusal must be seen twice.
     fn is_confirmed(&self) -> bool {
-        self.kind != Kind::Refused || self.seen > 1
+        self.kind != RingConflictKind::Refused || self.seen > 1
     }
 }
 
 impl Allocator {
     /// Returns the confirmed conflicts with reachable peers.
-    pub fn conflicts(&self) -> impl Iterator<Item = &Conflict> {
+    pub fn conflicts(&self) -> impl Iterator<Item = &RingConflict> {
         self.conflicts
             .rings
             .iter()
@@ -111,7 +111,7 @@ impl Allocator {
         out: &dyn ChannelContext,
         theirs: &Ring,
         error: &RingError,
-        kind: Kind,
+        kind: RingConflictKind,
     ) {
         let text = self.explain(theirs, error);
         let us = self.config.name;
@@ -126,7 +126,7 @@ impl Allocator {
             .extract_if(.., |c| c.peer == peer)
             .next();
         let old = previous.as_ref().filter(|c| c.kind == kind);
-        let conflict = Conflict {
+        let conflict = RingConflict {
             peer,
             since: old.map_or(out.now(), |c| c.since),
             kind,
@@ -153,8 +153,8 @@ impl Allocator {
         self.conflicts.end(|c| c.peer == peer);
     }
 
-    /// Ends the conflicts that a change of this peer's ring has resolved, judged by the latest ring of each
-    /// peer.
+    /// Ends the conflicts that a change of this peer's ring has resolved, judged by the latest ring
+    /// of each peer.
     pub(super) fn remove_resolved_conflicts(&mut self) {
         let ring = &self.ring;
         let space = &self.space;
@@ -166,7 +166,7 @@ impl Allocator {
                     space.count_free(range) != range.size()
                 })
                 .is_ok();
-            merged && (c.kind != Kind::Refused || ring.refused_by(&c.ring).is_none())
+            merged && (c.kind != RingConflictKind::Refused || ring.refused_by(&c.ring).is_none())
         });
     }
 
@@ -211,7 +211,7 @@ impl Allocator {
             nickname: self.peers.nickname(c.peer),
             text: c.text.clone(),
             remedy: c.remedy(),
-            ranges_differ: c.kind == Kind::Range,
+            ranges_differ: c.kind == RingConflictKind::Range,
             since_seconds: now.saturating_sub(c.since).as_secs(),
         });
         rings.collect()

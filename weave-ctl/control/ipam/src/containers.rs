@@ -18,7 +18,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Containers and interfaces that delay the release of addresses.
 #[derive(Debug, Default)]
-pub(super) struct Containers {
+pub(super) struct DelayedReleases {
     /// Dead containers that still have addresses, with the time of death.
     pub(crate) dead: HashMap<String, Now>,
     /// Addresses that are assigned to network interfaces on this host.
@@ -27,7 +27,7 @@ pub(super) struct Containers {
     spared: BTreeMap<Address, Now>,
 }
 
-impl Containers {
+impl DelayedReleases {
     /// Returns whether an address of the range may be in use although it is not recorded.
     pub(crate) fn may_use(&self, range: Range) -> bool {
         let mut all = self.attached.iter().chain(self.spared.keys());
@@ -36,10 +36,12 @@ impl Containers {
 }
 
 impl Allocator {
-    /// Handles the death of a container. Its addresses stay reserved for 30 s, and its pending requests are cancelled.
+    /// Handles the death of a container. Its addresses stay reserved for 30 s, and its pending
+    /// requests are cancelled.
     pub fn container_died(&mut self, out: &dyn ChannelContext, id: &str) {
         if self.owned.is_container(id) {
-            // The time must not be zero, which marks containers whose addresses are released without delay.
+            // The time must not be zero, which marks containers whose addresses are released
+            // without delay.
             self.containers
                 .dead
                 .insert(id.to_owned(), out.now().max(Duration::from_nanos(1)));
@@ -47,13 +49,15 @@ impl Allocator {
         self.cancel_pending(|pending| pending == id);
     }
 
-    /// Makes an address, which may still be in use, the last choice for allocations during `time`. It can still be claimed.
+    /// Makes an address, which may still be in use, the last choice for allocations during `time`.
+    /// It can still be claimed.
     pub fn spare(&mut self, now: Now, addr: Address, time: Duration) {
         self.containers.spared.insert(addr, now + time);
     }
 
-    /// Allocates an address in `range` that is neither spared nor `unwanted`. With host keys it prefers space that an admin has
-    /// confirmed: a member could have given the rest to another host too.
+    /// Allocates an address in `range` that is neither spared nor `unwanted`. With host keys it
+    /// prefers space that an admin has confirmed: a member could have given the rest to another
+    /// host too.
     pub(super) fn take_unspared(
         &mut self,
         range: Range,
@@ -74,7 +78,8 @@ impl Allocator {
             return self.take_outside(range, &avoided);
         }
 
-        // Avoid ranges of a single address: this member got each for a container that asked for it, and that may ask again.
+        // Avoid ranges of a single address: this member got each for a container that asked for it,
+        // and that may ask again.
         let owned = self.ring.owned_ranges(self.config.name).into_iter();
         avoided.extend(owned.filter(|owned| owned.size() == 1));
         let unconfirmed = self
@@ -117,7 +122,8 @@ impl Allocator {
         }
     }
 
-    /// Releases the addresses of all containers that are not in `running`. Called when the daemon starts.
+    /// Releases the addresses of all containers that are not in `running`. Called when the daemon
+    /// starts.
     pub fn retain_containers(&mut self, running: &[String]) {
         for id in self.containers_except(running) {
             info!(container = %id, "releasing the addresses of a container that is not running");
@@ -130,8 +136,9 @@ impl Allocator {
         self.containers.attached = attached;
     }
 
-    /// Releases the addresses of a container. Schedules another attempt if the change cannot be saved, or if
-    /// an address is still on an interface: another container may share the network namespace.
+    /// Releases the addresses of a container. Schedules another attempt if the change cannot be
+    /// saved, or if an address is still on an interface: another container may share the network
+    /// namespace.
     fn release_container(&mut self, id: &str, died: Now) {
         let mut addresses = self.owned.addresses_of(id).iter();
         let is_attached = addresses.any(|cidr| self.containers.attached.contains(&cidr.addr));
@@ -140,9 +147,9 @@ impl Allocator {
         }
     }
 
-    /// Marks all containers that are not in `running` as dead, after a time without contact to Docker. Their
-    /// addresses stay reserved as after any death: Docker may have restarted and be about to start the
-    /// containers again.
+    /// Marks all containers that are not in `running` as dead, after a time without contact to
+    /// Docker. Their addresses stay reserved as after any death: Docker may have restarted and be
+    /// about to start the containers again.
     pub fn containers_died_except(&mut self, out: &dyn ChannelContext, running: &[String]) {
         for id in self.containers_except(running) {
             if !self.containers.dead.contains_key(&id) {
@@ -173,8 +180,8 @@ impl Allocator {
     pub(super) fn release_dead(&mut self, now: Now) {
         self.containers.spared.retain(|_, until| *until > now);
 
-        // Removed containers, and containers found dead at the daemon's start, have no time of death and no
-        // grace period.
+        // Removed containers, and containers found dead at the daemon's start, have no time of
+        // death and no grace period.
         let expired: Vec<(String, Now)> = self
             .containers
             .dead

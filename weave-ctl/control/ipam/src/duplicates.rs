@@ -1,6 +1,7 @@
-//! Detection of addresses in use on two hosts. Both halves of a partitioned cluster may have allocated the
-//! same address. If their IPAM rings cannot be merged, all peers announce the addresses in use and compare them.
-//! Hosts that have lost their ring do so too, so that a new ring gives none of their addresses to another container.
+//! Detection of addresses in use on two hosts. Both halves of a partitioned cluster may have
+//! allocated the same address. If their IPAM rings cannot be merged, all peers announce the
+//! addresses in use and compare them. Hosts that have lost their ring do so too, so that a new ring
+//! gives none of their addresses to another container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -27,7 +28,7 @@ const MAX_RESERVED: usize = 1 << 16;
 
 /// Address of this host that is also in use on another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Duplicate {
+pub(super) struct DuplicateAddress {
     peer: PeerName,
     /// Owner's ID on the other host.
     id: String,
@@ -37,9 +38,9 @@ pub(super) struct Duplicate {
 
 /// Known duplicates, and the time of the last announcement.
 #[derive(Debug, Default)]
-pub(super) struct Duplicates {
+pub(super) struct DuplicateTracker {
     announced_at: Option<Now>,
-    found: BTreeMap<Address, Duplicate>,
+    found: BTreeMap<Address, DuplicateAddress>,
     /// Addresses that other hosts have announced before a ring existed.
     pub(super) reserved: BTreeSet<Address>,
     /// Latest time at which no ring existed.
@@ -47,8 +48,9 @@ pub(super) struct Duplicates {
 }
 
 impl Allocator {
-    /// Announces the addresses in use on this host to all peers, if another ring conflicts with this peer's, or if some
-    /// of the addresses lie in ranges of other peers. Also forgets expired duplicates.
+    /// Announces the addresses in use on this host to all peers, if another ring conflicts with
+    /// this peer's, or if some of the addresses lie in ranges of other peers. Also forgets expired
+    /// duplicates.
     pub(super) fn announce_addresses(&mut self, now: Now) {
         let duplicates = &mut self.conflicts.duplicates;
         duplicates
@@ -75,14 +77,16 @@ impl Allocator {
         }
     }
 
-    /// Returns whether this peer's part of a new ring contains addresses that other hosts use, and have yet to claim.
+    /// Returns whether this peer's part of a new ring contains addresses that other hosts use, and
+    /// have yet to claim.
     pub(super) fn awaits_claims(&self) -> bool {
         self.conflicts.duplicates.reserved.iter().any(|addr| {
             self.ring.owner(*addr) == Some(self.config.name) && self.owned.owner(*addr).is_none()
         })
     }
 
-    /// Announces the addresses in use on this host. Without a ring, they are those of the pending claims.
+    /// Announces the addresses in use on this host. Without a ring, they are those of the pending
+    /// claims.
     pub(super) fn send_addresses(&mut self, now: Now) {
         self.conflicts.duplicates.announced_at = Some(now);
 
@@ -103,8 +107,8 @@ impl Allocator {
         }
     }
 
-    /// Compares the addresses in use on `peer` with those on this host, records the duplicates, and tells `peer` about
-    /// new ones.
+    /// Compares the addresses in use on `peer` with those on this host, records the duplicates, and
+    /// tells `peer` about new ones.
     pub(super) fn on_addresses(
         &mut self,
         now: Now,
@@ -140,7 +144,7 @@ impl Allocator {
 
             let since = known.map_or(now, |d| d.since);
             if found.len() < MAX_ADDRESSES || known.is_some() {
-                let duplicate = Duplicate {
+                let duplicate = DuplicateAddress {
                     peer,
                     id,
                     since,

@@ -1,15 +1,15 @@
-//! Entry point of the fuzz target for IPAM payloads: decoding must not panic, and decoded messages must
-//! survive encoding and decoding.
+//! Entry point of the fuzz target for IPAM payloads: decoding must not panic, and decoded messages
+//! must survive encoding and decoding.
 
-use super::message::{State, Unicast};
+use super::message::{IpamStateMessage, IpamUnicast};
 
 /// Decodes `data` as gossip and as a unicast.
 pub fn payload(data: &[u8]) {
-    if let Ok(state) = State::decode(data) {
-        assert_eq!(State::decode(&state.encode(0)).ok(), Some(state));
+    if let Ok(state) = IpamStateMessage::decode(data) {
+        assert_eq!(IpamStateMessage::decode(&state.encode(0)).ok(), Some(state));
     }
-    if let Ok(unicast) = Unicast::decode(data) {
-        assert_eq!(Unicast::decode(&unicast.encode(0)).ok(), Some(unicast));
+    if let Ok(unicast) = IpamUnicast::decode(data) {
+        assert_eq!(IpamUnicast::decode(&unicast.encode(0)).ok(), Some(unicast));
     }
 }
 

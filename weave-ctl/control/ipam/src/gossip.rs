@@ -1,27 +1,28 @@
 //! Handling of the IPAM messages from other peers (control.md 1.6, 1.7, 1.9).
 //!
-//! This module implements `Channel` for the `Allocator`. It merges received rings and votes, answers requests for address space, and skips unusable messages without closing the connection.
+//! This module implements `Channel` for the `Allocator`. It merges received rings and votes,
+//! answers requests for address space, and skips unusable messages without closing the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{debug, warn};
 use weave_mesh::channel::{
-    Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed, UnicastError,
+    Channel, ChannelContext, GossipData, Neighbour, RejectedMessage, Relayed, UnicastError,
 };
 use weave_mesh::reconcile::Reconcile;
-use weave_mesh::records::Limits;
+use weave_mesh::records::ChannelLimits;
 use weave_types::Now;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::conflicts::Kind;
+use super::conflicts::RingConflictKind;
 use super::initial_sync::InitialSync;
-use super::message::{State, Unicast};
+use super::message::{IpamStateMessage, IpamUnicast};
 use super::ring::{MAX_ENTRIES, Ring, RingError};
 use super::space::span;
-use super::versions::Announced;
+use super::versions::AnnouncedVersions;
 
 /// Placeholder for queued gossip, which is encoded from the current state when it is sent.
 struct CurrentState;
@@ -34,27 +35,27 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// State of the exchange with other peers.
 #[derive(Debug, Default)]
-pub(super) struct Gossip {
-    pub(crate) announced: Announced,
+pub(super) struct IpamGossipState {
+    pub(crate) announced: AnnouncedVersions,
     pub(crate) initial_sync: InitialSync,
     /// Whether a neighbour has had no delegations that this host lacks, or has sent them.
     pub(crate) has_compared_delegations: bool,
-    skipped: Skipped,
+    skipped: SkippedMessages,
 }
 
 /// Counter of unusable messages.
 #[derive(Debug, Default)]
-struct Skipped {
+struct SkippedMessages {
     messages: u64,
     logged_at: Option<Now>,
 }
 
 impl Allocator {
     /// Returns the state that is sent to other peers.
-    fn state(&self) -> State {
-        let mut state = State {
+    fn state(&self) -> IpamStateMessage {
+        let mut state = IpamStateMessage {
             nicknames: self.peers.nicknames.clone(),
-            ..State::default()
+            ..IpamStateMessage::default()
         };
         if self.ring.is_empty() {
             state.paxos = self.bootstrap.paxos.as_ref().map(|p| p.nodes().clone());
@@ -68,7 +69,7 @@ impl Allocator {
         &self,
         out: &mut dyn ChannelContext,
         to: PeerName,
-        message: &Unicast,
+        message: &IpamUnicast,
     ) -> Result<(), UnicastError> {
         let sent = out.unicast(to, message.encode(out.unix_now()));
         if let Err(error) = &sent {
@@ -83,18 +84,18 @@ impl Allocator {
         }
 
         self.report_free();
-        let update = Unicast::RingUpdate(self.state());
+        let update = IpamUnicast::RingUpdate(self.state());
         // Best effort: gossip delivers the same state.
         let _ = self.send(out, to, &update);
     }
 
-    /// Handles a received state. `sender` is known for broadcasts and unicasts only. Returns whether the
-    /// whole state was usable.
+    /// Handles a received state. `sender` is known for broadcasts and unicasts only. Returns
+    /// whether the whole state was usable.
     fn on_state(
         &mut self,
         out: &mut dyn ChannelContext,
         sender: Option<PeerName>,
-        state: State,
+        state: IpamStateMessage,
     ) -> bool {
         if self.has_host_keys() {
             return false;
@@ -109,7 +110,8 @@ impl Allocator {
             return self.on_ring(out, &theirs);
         }
 
-        // Peers forward only rings. A state without a ring therefore comes from the neighbour itself.
+        // Peers forward only rings. A state without a ring therefore comes from the neighbour
+        // itself.
         if let Some(neighbour) = out
             .neighbour()
             .filter(|n| sender.is_none_or(|s| s == n.name))
@@ -128,7 +130,7 @@ impl Allocator {
             (Some(_), Some(sender)) if self.bootstrap.paxos.is_none() => {
                 // Without this reply, the voters would wait for the vote of an observer.
                 if !self.awaits_cluster(out) {
-                    let _ = self.send(out, sender, &Unicast::RingUpdate(self.state()));
+                    let _ = self.send(out, sender, &IpamUnicast::RingUpdate(self.state()));
                 }
             }
             (Some(nodes), sender) => self.on_paxos(out, sender, nodes),
@@ -143,16 +145,16 @@ impl Allocator {
         true
     }
 
-    /// Merges another peer's ring, or records the conflict with that peer. Returns whether the ring was
-    /// merged.
+    /// Merges another peer's ring, or records the conflict with that peer. Returns whether the ring
+    /// was merged.
     pub(super) fn on_ring(&mut self, out: &mut dyn ChannelContext, theirs: &Ring) -> bool {
         let merged = match self.try_merge(out, theirs) {
             Ok(merged) => merged,
             Err(error) => {
                 let kind = match error {
-                    RingError::DifferentSeeds => Kind::Seeds,
-                    RingError::DifferentRange => Kind::Range,
-                    _ => Kind::Entries,
+                    RingError::DifferentSeeds => RingConflictKind::Seeds,
+                    RingError::DifferentRange => RingConflictKind::Range,
+                    _ => RingConflictKind::Entries,
                 };
                 self.on_conflict(out, theirs, &error, kind);
                 return false;
@@ -172,7 +174,7 @@ impl Allocator {
             .neighbour()
             .filter(|n| n.is_weave_net && n.name == theirs.peer);
         match weave_net.and_then(|_| self.ring.refused_by(theirs)) {
-            Some(error) => self.on_conflict(out, theirs, &error, Kind::Refused),
+            Some(error) => self.on_conflict(out, theirs, &error, RingConflictKind::Refused),
             None => self.end_conflict(theirs.peer),
         }
 
@@ -184,8 +186,8 @@ impl Allocator {
         true
     }
 
-    /// Counts and logs an unusable message, which is not forwarded and does not close the connection (wire.md
-    /// 12.1).
+    /// Counts and logs an unusable message, which is not forwarded and does not close the
+    /// connection (wire.md 12.1).
     fn skip(&mut self, out: &dyn ChannelContext, why: &str) {
         let now = out.now();
         let skipped = &mut self.gossip.skipped;
@@ -205,8 +207,12 @@ impl Allocator {
     }
 
     /// Decodes gossip; returns `None` if the payload is invalid.
-    fn decode_state(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> Option<State> {
-        let decoded = State::decode_with_clock(payload);
+    fn decode_state(
+        &mut self,
+        out: &dyn ChannelContext,
+        payload: &[u8],
+    ) -> Option<IpamStateMessage> {
+        let decoded = IpamStateMessage::decode_with_clock(payload);
         let (state, clock) = decoded
             .map_err(|error| self.skip(out, &error.to_string()))
             .ok()?;
@@ -222,7 +228,8 @@ impl Allocator {
         self.gossip.skipped.messages
     }
 
-    /// Handles a request for space. `count` is the number of addresses, which Weave Net does not give.
+    /// Handles a request for space. `count` is the number of addresses, which Weave Net does not
+    /// give.
     fn on_space_request(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -230,10 +237,10 @@ impl Allocator {
         range: Range,
         count: Option<u32>,
     ) {
-        // During a conflict, the requester has a different ring. While allocation is paused, the space may
-        // already belong to another peer. In read-only mode, no grant can be saved. The requester asks again
-        // later. A larger block may contain addresses that other hosts are about to claim. The record of a new
-        // network may still be on its way.
+        // During a conflict, the requester has a different ring. While allocation is paused, the
+        // space may already belong to another peer. In read-only mode, no grant can be saved. The
+        // requester asks again later. A larger block may contain addresses that other hosts are
+        // about to claim. The record of a new network may still be on its way.
         let must_wait = self.in_conflict(from)
             || self.is_paused()
             || !self.knows_terms_of(from)
@@ -247,7 +254,7 @@ impl Allocator {
 
         // With host keys the ring covers that address, but it must not be granted.
         if range == NOWHERE && self.has_host_keys() {
-            let _ = self.send(out, from, &Unicast::SpaceDenied(range));
+            let _ = self.send(out, from, &IpamUnicast::SpaceDenied(range));
             return;
         }
 
@@ -259,7 +266,8 @@ impl Allocator {
             return;
         }
 
-        // An ephemeral host gives space only to its lessor. The requester then sees the new owner, and asks there.
+        // An ephemeral host gives space only to its lessor. The requester then sees the new owner,
+        // and asks there.
         let receiver = self.lessor().unwrap_or(from);
         match self
             .donate_to(out, from, range, count)
@@ -270,15 +278,16 @@ impl Allocator {
                 self.conflicts.duplicates.reserved.remove(&chunk.start);
             }
             None => {
-                let _ = self.send(out, from, &Unicast::SpaceDenied(range));
+                let _ = self.send(out, from, &IpamUnicast::SpaceDenied(range));
             }
         }
 
         self.send_state(out, from);
     }
 
-    /// Assigns a range that this peer has taken out of its space to another one, and tells all peers. Returns false if that
-    /// is not possible; the range then returns to the space with the end of the operation.
+    /// Assigns a range that this peer has taken out of its space to another one, and tells all
+    /// peers. Returns false if that is not possible; the range then returns to the space with the
+    /// end of the operation.
     pub(super) fn grant(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -318,11 +327,12 @@ impl Allocator {
         }
     }
 
-    /// Takes a block of free addresses in `range` out of this peer's space, for another peer. Returns `None` if there
-    /// is nothing to give, or the ring has no room for more entries.
+    /// Takes a block of free addresses in `range` out of this peer's space, for another peer.
+    /// Returns `None` if there is nothing to give, or the ring has no room for more entries.
     fn donate(&mut self, range: Range, count: Option<u32>) -> Option<Range> {
-        // The requester uses neither the first nor the last address of a subnet. If a grant contained only
-        // these, peers without free addresses would pass them back and forth for ever.
+        // The requester uses neither the first nor the last address of a subnet. If a grant
+        // contained only these, peers without free addresses would pass them back and forth for
+        // ever.
         let usable = match range.size() {
             ..4 => range,
             _ => span(range.start + 1, range.end - 1),
@@ -346,11 +356,11 @@ impl Allocator {
 
 impl Channel for Allocator {
     /// The ring is accepted or refused as a whole, so its owners have no shares.
-    fn limits(&self) -> Limits {
-        Limits {
+    fn limits(&self) -> ChannelLimits {
+        ChannelLimits {
             per_origin: MAX_ENTRIES,
             total: MAX_ENTRIES,
-            ..Limits::NO_RECORDS
+            ..ChannelLimits::NO_RECORDS
         }
     }
 
@@ -359,23 +369,23 @@ impl Channel for Allocator {
         out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
-    ) -> Result<(), Rejected> {
-        match Unicast::decode(payload) {
-            Ok(Unicast::SpaceRequest(range)) => self.on_space_request(out, from, range, None),
-            Ok(Unicast::BlockRequest(range, count)) => {
+    ) -> Result<(), RejectedMessage> {
+        match IpamUnicast::decode(payload) {
+            Ok(IpamUnicast::SpaceRequest(range)) => self.on_space_request(out, from, range, None),
+            Ok(IpamUnicast::BlockRequest(range, count)) => {
                 self.on_space_request(out, from, range, Some(count))
             }
-            Ok(Unicast::RingUpdate(state)) => {
+            Ok(IpamUnicast::RingUpdate(state)) => {
                 self.on_state(out, Some(from), state);
             }
-            Ok(Unicast::Delegation(line)) => {
+            Ok(IpamUnicast::Delegation(line)) => {
                 self.delegations.receive_directly(out, &line);
                 self.follow_delegations(out);
             }
-            Ok(Unicast::SpaceDenied(NOWHERE)) if self.has_host_keys() => {
+            Ok(IpamUnicast::SpaceDenied(NOWHERE)) if self.has_host_keys() => {
                 self.lifecycle.heir.take_if(|heir| *heir == from);
             }
-            Ok(Unicast::SpaceDenied(range)) => {
+            Ok(IpamUnicast::SpaceDenied(range)) => {
                 self.on_space_denied(out.now(), from, range);
                 self.on_block_refused(out, from, range);
             }
@@ -396,7 +406,8 @@ impl Channel for Allocator {
         let used = state.is_some_and(|state| self.on_state(out, Some(from), state));
         self.finish();
 
-        // An observer has no part in the vote, so its own state would make the sender look like an observer too.
+        // An observer has no part in the vote, so its own state would make the sender look like an
+        // observer too.
         let is_observing = self.ring.is_empty() && self.bootstrap.paxos.is_none();
         Ok(used.then(|| {
             if is_observing {
@@ -419,8 +430,8 @@ impl Channel for Allocator {
         }
 
         self.finish();
-        // Peers behind this one may be waiting for a ring, too. Later changes reach them by the owners'
-        // broadcasts.
+        // Peers behind this one may be waiting for a ring, too. Later changes reach them by the
+        // owners' broadcasts.
         Ok((!had_ring && self.has_ring()).then(current_state))
     }
 
@@ -445,10 +456,15 @@ impl Channel for Allocator {
     }
 
     fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {
-        // The full state is sent instead of differences in two cases: without a ring, since votes are small, and during
-        // a conflict, since only the full state shows when the conflict is over. A refusal by a Weave Net peer is an
-        // exception: that peer's ring is already merged here, and its own gossip shows when the refusal ends.
-        let merged = self.conflicts.rings.iter().all(|c| c.kind == Kind::Refused);
+        // The full state is sent instead of differences in two cases: without a ring, since votes
+        // are small, and during a conflict, since only the full state shows when the conflict is
+        // over. A refusal by a Weave Net peer is an exception: that peer's ring is already merged
+        // here, and its own gossip shows when the refusal ends.
+        let merged = self
+            .conflicts
+            .rings
+            .iter()
+            .all(|c| c.kind == RingConflictKind::Refused);
         ((!self.ring.is_empty() && merged) || self.has_host_keys()).then_some(self)
     }
 
@@ -456,7 +472,8 @@ impl Channel for Allocator {
         self.peers.clock_offsets.remove(&peer);
         self.on_peer_unreachable(peer);
         if self.ring.owns(peer) {
-            // `rmpeer` needs the nickname, which an owner that left soon after joining may not have gossiped.
+            // `rmpeer` needs the nickname, which an owner that left soon after joining may not have
+            // gossiped.
             self.learn_nickname(peer, nickname);
         } else if peer != self.config.name {
             self.peers.nicknames.remove(&peer);

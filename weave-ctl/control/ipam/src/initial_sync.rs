@@ -1,5 +1,6 @@
-//! Initial synchronisation: after its start, a peer waits for its neighbours' IPAM rings before it allocates
-//! addresses. Its space may have been taken over during its absence, or its saved data may be outdated.
+//! Initial synchronisation: after its start, a peer waits for its neighbours' IPAM rings before it
+//! allocates addresses. Its space may have been taken over during its absence, or its saved data
+//! may be outdated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

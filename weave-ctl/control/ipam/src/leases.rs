@@ -1,8 +1,11 @@
-//! Address space of ephemeral hosts (control.md 1.22). It is leased from the admin that has admitted the host, its *lessor*.
+//! Address space of ephemeral hosts (control.md 1.22). It is leased from the admin that has
+//! admitted the host, its *lessor*.
 //!
 //! # Invariants
-//! - Each entry of an ephemeral host names the lessor, who therefore recognises it after the host has been forgotten.
-//! - An ephemeral host gives space to nobody but its lessor, so a takeover by the lessor takes nothing from a third host.
+//! - Each entry of an ephemeral host names the lessor, who therefore recognises it after the host
+//!   has been forgotten.
+//! - An ephemeral host gives space to nobody but its lessor, so a takeover by the lessor takes
+//!   nothing from a third host.
 //! - An ephemeral host without a lease allocates nothing.
 
 use std::collections::BTreeSet;
@@ -62,8 +65,8 @@ impl Allocator {
         hash(&bounds.flat_map(u32::to_be_bytes).collect::<Vec<_>>())
     }
 
-    /// Takes over the space that is leased from this host to hosts that the roster no longer lists. That includes blocks
-    /// of which this host has heard only after the removal.
+    /// Takes over the space that is leased from this host to hosts that the roster no longer lists.
+    /// That includes blocks of which this host has heard only after the removal.
     pub fn take_over_expired(&mut self, out: &mut dyn ChannelContext) {
         let us = self.config.name;
         let leased = self

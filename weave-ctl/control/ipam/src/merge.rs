@@ -1,13 +1,14 @@
-//! Merging of another peer's address ring, the table of which peer owns which IP range (control.md 1.8).
+//! Merging of another peer's address ring, the table of which peer owns which IP range (control.md
+//! 1.8).
 //!
-//! Weave Net peers that disagree about a merge close each other's connections for ever. The rules are
-//! therefore the same as in Weave Net, with three exceptions:
+//! Weave Net peers that disagree about a merge close each other's connections for ever. The rules
+//! are therefore the same as in Weave Net, with three exceptions:
 //!
-//! - A newer entry assigns a range in use on this host to another peer. Weave Net reports an error; this peer
-//!   accepts the new owner, because only a takeover creates such an entry. The addresses in use are claimed
-//!   back from the new owner (`orphans.rs`).
-//! - A new entry splits a range whose owner reported more free addresses than are left. Weave Net reports an
-//!   error until the owner sends an update; this peer reduces the number.
+//! - A newer entry assigns a range in use on this host to another peer. Weave Net reports an error;
+//!   this peer accepts the new owner, because only a takeover creates such an entry. The addresses
+//!   in use are claimed back from the new owner (`orphans.rs`).
+//! - A new entry splits a range whose owner reported more free addresses than are left. Weave Net
+//!   reports an error until the owner sends an update; this peer reduces the number.
 //! - An entry assigns a range of this peer to another peer although no takeover was possible
 //!   (`ownership.rs`). This peer publishes a newer entry.
 
@@ -17,11 +18,11 @@ use weave_mesh::{records, serial};
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 
-use super::ring::{Entry, Ring, RingError};
+use super::ring::{AddressRingEntry, Ring, RingError};
 
 /// Entries of a merged ring.
-struct Merged {
-    entries: Vec<Entry>,
+struct MergedEntries {
+    entries: Vec<AddressRingEntry>,
     /// Whether the merge has changed our ring.
     changed: bool,
 }
@@ -33,14 +34,15 @@ pub(crate) enum MergePolicy<'a> {
     WeaveNet,
     /// Accept the new owner, because a takeover was possible.
     AcceptNewOwner,
-    /// Keep this peer's ranges, except for the listed ones: they were gained recently, so their former owners can
-    /// claim them.
+    /// Keep this peer's ranges, except for the listed ones: they were gained recently, so their
+    /// former owners can claim them.
     KeepOwned(&'a [Range]),
 }
 
 impl MergePolicy<'_> {
-    /// Returns whether the peer `us` would keep a range of its own against the received entry `new`.
-    fn keeps(self, us: PeerName, new: &Entry) -> bool {
+    /// Returns whether the peer `us` would keep a range of its own against the received entry
+    /// `new`.
+    fn keeps(self, us: PeerName, new: &AddressRingEntry) -> bool {
         match self {
             Self::KeepOwned(recent) => {
                 new.peer != us && !recent.iter().any(|range| range.contains(new.token))
@@ -51,8 +53,9 @@ impl MergePolicy<'_> {
 }
 
 impl Ring {
-    /// Merges `theirs` into this ring; leaves the ring unchanged on an error. `has_allocations` returns
-    /// whether a range contains addresses that are not free. Returns whether entries changed.
+    /// Merges `theirs` into this ring; leaves the ring unchanged on an error. `has_allocations`
+    /// returns whether a range contains addresses that are not free. Returns whether entries
+    /// changed.
     pub(crate) fn merge(
         &mut self,
         theirs: &Ring,
@@ -61,8 +64,8 @@ impl Ring {
         self.merge_with_policy(theirs, has_allocations, MergePolicy::AcceptNewOwner)
     }
 
-    /// Returns the error with which a Weave Net peer that holds the ring `theirs` will refuse this ring. The
-    /// `free` fields of its entries show which ranges it uses.
+    /// Returns the error with which a Weave Net peer that holds the ring `theirs` will refuse this
+    /// ring. The `free` fields of its entries show which ranges it uses.
     #[must_use]
     pub(crate) fn refused_by(&self, theirs: &Ring) -> Option<RingError> {
         theirs
@@ -75,7 +78,8 @@ impl Ring {
             .err()
     }
 
-    /// Returns whether the free counts show that the holder of this ring has allocated addresses in an entry that overlaps `range`.
+    /// Returns whether the free counts show that the holder of this ring has allocated addresses in
+    /// an entry that overlaps `range`.
     fn reports_use_of(&self, range: Range) -> bool {
         self.ranges().any(|(part, entry)| {
             let distance = self.distance(entry.token, self.token_after(entry.token));
@@ -98,7 +102,8 @@ impl Ring {
             return Err(RingError::DifferentRange);
         }
 
-        let Merged { entries, changed } = self.merge_entries(theirs, has_allocations, policy)?;
+        let MergedEntries { entries, changed } =
+            self.merge_entries(theirs, has_allocations, policy)?;
         let seeds = if self.seeds.is_empty() {
             &theirs.seeds
         } else {
@@ -119,13 +124,14 @@ impl Ring {
     }
 
     /// Returns whether a received entry splits a range of this peer, which only this peer may do.
-    fn is_illegal_split(&self, new: &Entry, policy: MergePolicy<'_>) -> bool {
+    fn is_illegal_split(&self, new: &AddressRingEntry, policy: MergePolicy<'_>) -> bool {
         policy.keeps(self.peer, new) && self.owner(new.token) == Some(self.peer)
     }
 
-    /// Returns an entry that takes back the range of `new` with a newer version. Its free count is recomputed after the merge.
-    fn reclaiming_entry(&self, new: &Entry) -> Entry {
-        Entry {
+    /// Returns an entry that takes back the range of `new` with a newer version. Its free count is
+    /// recomputed after the merge.
+    fn reclaiming_entry(&self, new: &AddressRingEntry) -> AddressRingEntry {
+        AddressRingEntry {
             peer: self.peer,
             version: new.version.wrapping_add(1),
             free: 0,
@@ -139,7 +145,7 @@ impl Ring {
         theirs: &Ring,
         has_allocations: impl Fn(Range) -> bool,
         policy: MergePolicy<'_>,
-    ) -> Result<Merged, RingError> {
+    ) -> Result<MergedEntries, RingError> {
         let us = self.peer;
         let in_use = |token, next| self.parts(token, next).any(&has_allocations);
         let mut result = Vec::with_capacity(self.entries.len().max(theirs.entries.len()));
@@ -171,8 +177,8 @@ impl Ring {
 
             let owner_uses_it = || ours.peer == us && in_use(ours.token, self.next_token(index));
             let order = serial::order(new.version.into(), ours.version.into(), u32::MAX.into());
-            // Another peer has taken an entry of this peer, or has a wrong free count for it. Without a newer version,
-            // others would use that until the next change.
+            // Another peer has taken an entry of this peer, or has a wrong free count for it.
+            // Without a newer version, others would use that until the next change.
             let is_miscounted =
                 new.peer == us && new.free != ours.free && policy != MergePolicy::WeaveNet;
             let keeps_range = policy.keeps(us, new);
@@ -186,12 +192,12 @@ impl Ring {
                     u32::MAX.into(),
                 )
             {
-                result.push(Entry {
+                result.push(AddressRingEntry {
                     version: version as u32,
                     ..*ours
                 });
-                // A later version of this peer's own entry is from before a restart, and may come with a split of the
-                // range that this peer has made and forgotten.
+                // A later version of this peer's own entry is from before a restart, and may come
+                // with a split of the range that this peer has made and forgotten.
                 last = (keeps_range || order.is_eq()).then_some(us);
                 changed = true;
                 continue;
@@ -238,7 +244,7 @@ impl Ring {
             changed = true;
         }
 
-        Ok(Merged {
+        Ok(MergedEntries {
             entries: result,
             changed,
         })
@@ -253,12 +259,13 @@ impl Ring {
             };
 
             if entry.peer == self.peer {
-                // A new version, so that other peers do not keep the old entry with its excessive free count.
+                // A new version, so that other peers do not keep the old entry with its excessive
+                // free count.
                 entry.change(entry.peer, distance);
             } else if policy != MergePolicy::WeaveNet {
-                // The owner has not received the new token yet, so its free count is too high. Weave Net refuses the
-                // whole ring until the owner corrects the count, which never happens if the owner in turn waits for a
-                // part of that ring.
+                // The owner has not received the new token yet, so its free count is too high.
+                // Weave Net refuses the whole ring until the owner corrects the count, which never
+                // happens if the owner in turn waits for a part of that ring.
                 entry.free = distance;
             }
         }

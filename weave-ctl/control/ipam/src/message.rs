@@ -1,15 +1,18 @@
 //! Encoding of the IPAM messages between allocators (control.md 1.6, 1.9).
 //!
-//! `State` is the payload of gossip and broadcasts, and `Unicast` is a message to one peer. Both use Go's gob encoding, as Weave Net does.
+//! `IpamStateMessage` is the payload of gossip and broadcasts, and `IpamUnicast` is a message to
+//! one peer. Both use Go's gob encoding, as Weave Net does.
 
 use std::collections::BTreeMap;
 
-use weave_mesh::gob::{Decoder, Fields, GobError, Type, Value, encode, put_bytes, put_uint};
+use weave_mesh::gob::{
+    Decoder, GobError, GobType, GobValue, StructEncoder, encode, put_bytes, put_uint,
+};
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 
-use super::paxos::{Accepted, Claims, MAX_NODES, NodeId, Nodes, Proposal};
-use super::ring::{Entry, MAX_ENTRIES, Ring};
+use super::paxos::{AcceptedValue, MAX_NODES, NodeId, Nodes, Proposal, VoterClaims};
+use super::ring::{AddressRingEntry, MAX_ENTRIES, Ring};
 
 /// Maximum number of nicknames accepted from one message, and stored.
 pub(crate) const MAX_NICKNAMES: usize = 1 << 14;
@@ -18,7 +21,7 @@ pub(crate) const MAX_NICKNAME: usize = 1024;
 
 /// State of a peer: payload of gossip and broadcasts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct State {
+pub struct IpamStateMessage {
     /// Nicknames of the peers that the sender knows.
     pub nicknames: BTreeMap<PeerName, String>,
     /// State of the vote: present, possibly empty, if the sender votes and has no ring.
@@ -28,16 +31,18 @@ pub struct State {
 
 /// Message to one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Unicast {
+pub(crate) enum IpamUnicast {
     /// Request for free space in the range.
     SpaceRequest(Range),
-    /// Request for this number of free addresses in the range. To Weave Net it is a [`Self::SpaceRequest`].
+    /// Request for this number of free addresses in the range. To Weave Net it is a
+    /// [`Self::SpaceRequest`].
     BlockRequest(Range, u32),
     /// State of the sender.
-    RingUpdate(State),
+    RingUpdate(IpamStateMessage),
     /// Refusal: the sender has no free space in the range.
     SpaceDenied(Range),
-    /// Signed delegation to the receiver. It is sent only in a cluster with host keys, as Weave Net hangs at an unknown kind.
+    /// Signed delegation to the receiver. It is sent only in a cluster with host keys, as Weave Net
+    /// hangs at an unknown kind.
     Delegation(Vec<u8>),
 }
 
@@ -58,21 +63,25 @@ pub enum MessageError {
     UnknownKind,
 }
 
-static RANGE: Type = Type::Struct("Range", &[("Start", Type::Uint), ("End", Type::Uint)]);
-const NODE_FIELDS: &[(&str, Type)] = &[("Name", Type::Uint), ("UID", Type::Uint)];
-static NODE: Type = Type::Struct("", NODE_FIELDS);
-const PROPOSAL: Type = Type::Struct(
+static RANGE: GobType =
+    GobType::Struct("Range", &[("Start", GobType::Uint), ("End", GobType::Uint)]);
+const NODE_FIELDS: &[(&str, GobType)] = &[("Name", GobType::Uint), ("UID", GobType::Uint)];
+static NODE: GobType = GobType::Struct("", NODE_FIELDS);
+const PROPOSAL: GobType = GobType::Struct(
     "ProposalID",
     &[
-        ("Round", Type::Uint),
-        ("Proposer", Type::Struct("", NODE_FIELDS)),
+        ("Round", GobType::Uint),
+        ("Proposer", GobType::Struct("", NODE_FIELDS)),
     ],
 );
-const ACCEPTED_VALUE: Type = Type::Struct(
+const ACCEPTED_VALUE: GobType = GobType::Struct(
     "AcceptedValue",
-    &[("Value", Type::Slice(&Type::Uint)), ("Origin", PROPOSAL)],
+    &[
+        ("Value", GobType::Slice(&GobType::Uint)),
+        ("Origin", PROPOSAL),
+    ],
 );
-static CLAIMS: Type = Type::Struct(
+static CLAIMS: GobType = GobType::Struct(
     "",
     &[
         ("Promise", PROPOSAL),
@@ -80,41 +89,41 @@ static CLAIMS: Type = Type::Struct(
         ("AcceptedVal", ACCEPTED_VALUE),
     ],
 );
-static ENTRY: Type = Type::Struct(
+static ENTRY: GobType = GobType::Struct(
     "",
     &[
-        ("Token", Type::Uint),
-        ("Peer", Type::Uint),
-        ("Version", Type::Uint),
-        ("Free", Type::Uint),
+        ("Token", GobType::Uint),
+        ("Peer", GobType::Uint),
+        ("Version", GobType::Uint),
+        ("Free", GobType::Uint),
     ],
 );
-const RING: Type = Type::Struct(
+const RING: GobType = GobType::Struct(
     "Ring",
     &[
-        ("Start", Type::Uint),
-        ("End", Type::Uint),
-        ("Peer", Type::Uint),
-        ("Entries", Type::Slice(&ENTRY)),
-        ("Seeds", Type::Slice(&Type::Uint)),
+        ("Start", GobType::Uint),
+        ("End", GobType::Uint),
+        ("Peer", GobType::Uint),
+        ("Entries", GobType::Slice(&ENTRY)),
+        ("Seeds", GobType::Slice(&GobType::Uint)),
     ],
 );
-static STATE: Type = Type::Struct(
+static STATE: GobType = GobType::Struct(
     "gossipState",
     &[
-        ("Now", Type::Int),
-        ("Nicknames", Type::Map(&Type::Uint, &Type::String)),
-        ("Paxos", Type::Map(&NODE, &CLAIMS)),
+        ("Now", GobType::Int),
+        ("Nicknames", GobType::Map(&GobType::Uint, &GobType::String)),
+        ("Paxos", GobType::Map(&NODE, &CLAIMS)),
         ("Ring", RING),
     ],
 );
 
-impl State {
+impl IpamStateMessage {
     /// Encodes the state as gossip or broadcast. `unix_now` is in seconds.
     #[must_use]
     pub fn encode(&self, unix_now: i64) -> Vec<u8> {
         encode(&STATE, |out| {
-            Fields::new(out)
+            StructEncoder::new(out)
                 .int(unix_now)
                 .map(Some(self.nicknames.iter()), put_nickname)
                 .map(self.paxos.as_ref().map(Nodes::iter), put_vote)
@@ -123,7 +132,8 @@ impl State {
         })
     }
 
-    /// Decodes a state like [`State::decode`], together with the sender's clock (Unix time in seconds).
+    /// Decodes a state like [`IpamStateMessage::decode`], together with the sender's clock (Unix
+    /// time in seconds).
     pub(crate) fn decode_with_clock(payload: &[u8]) -> Result<(Self, i64), MessageError> {
         let value = Decoder::new(payload).require("IPallocation state")?;
         Ok((Self::from_value(&value)?, value.int("Now")?))
@@ -137,7 +147,7 @@ impl State {
         Self::decode_with_clock(payload).map(|(state, _)| state)
     }
 
-    fn from_value(value: &Value<'_>) -> Result<Self, MessageError> {
+    fn from_value(value: &GobValue<'_>) -> Result<Self, MessageError> {
         let mut state = Self::default();
         for (name, nickname) in value.map("Nicknames")?.unwrap_or_default() {
             let nickname = nickname.as_str("Nicknames")?;
@@ -167,7 +177,7 @@ impl State {
     }
 }
 
-impl Unicast {
+impl IpamUnicast {
     /// Encodes the message. `unix_now` is in seconds.
     #[must_use]
     pub(crate) fn encode(&self, unix_now: i64) -> Vec<u8> {
@@ -194,7 +204,7 @@ impl Unicast {
                 }
                 (range, _) => Self::SpaceRequest(range),
             }),
-            1 => Ok(Self::RingUpdate(State::decode(rest)?)),
+            1 => Ok(Self::RingUpdate(IpamStateMessage::decode(rest)?)),
             2 => Ok(Self::SpaceDenied(decode_range(rest)?.0)),
             3 => Ok(Self::Delegation(rest.to_vec())),
             _ => Err(MessageError::UnknownKind),
@@ -205,14 +215,16 @@ impl Unicast {
 /// Encodes a ring alone, as the state file of Weave Net contains it (wire.md 10.3).
 #[must_use]
 pub fn encode_ring(ring: &Ring) -> Vec<u8> {
-    encode(&RING, |out| put_ring(Fields::new(out), ring).end())
+    encode(&RING, |out| put_ring(StructEncoder::new(out), ring).end())
 }
 
 fn encode_range(range: Range) -> Vec<u8> {
-    encode(&RANGE, |out| put_range(Fields::new(out), range).end())
+    encode(&RANGE, |out| {
+        put_range(StructEncoder::new(out), range).end()
+    })
 }
 
-fn put_range(fields: Fields<'_>, range: Range) -> Fields<'_> {
+fn put_range(fields: StructEncoder<'_>, range: Range) -> StructEncoder<'_> {
     fields.uint(range.start.into()).uint(range.end.into())
 }
 
@@ -225,17 +237,17 @@ fn put_nickname(out: &mut Vec<u8>, (peer, nickname): (&PeerName, &String)) {
     put_bytes(out, nickname.as_bytes());
 }
 
-fn put_vote(out: &mut Vec<u8>, (node, claims): (&NodeId, &Claims)) {
-    put_node(Fields::new(out), node).end();
-    put_claims(Fields::new(out), claims).end();
+fn put_vote(out: &mut Vec<u8>, (node, claims): (&NodeId, &VoterClaims)) {
+    put_node(StructEncoder::new(out), node).end();
+    put_claims(StructEncoder::new(out), claims).end();
 }
 
-fn put_node<'o>(fields: Fields<'o>, node: &NodeId) -> Fields<'o> {
+fn put_node<'o>(fields: StructEncoder<'o>, node: &NodeId) -> StructEncoder<'o> {
     fields.uint(node.name.as_u64()).uint(node.uid)
 }
 
 /// Writes a field with a proposal. Go sends structs even if they are zero.
-fn put_proposal<'o>(fields: Fields<'o>, proposal: Option<&Proposal>) -> Fields<'o> {
+fn put_proposal<'o>(fields: StructEncoder<'o>, proposal: Option<&Proposal>) -> StructEncoder<'o> {
     fields.child(Some(proposal), |fields, proposal| match proposal {
         Some(proposal) => fields
             .uint(proposal.round)
@@ -244,7 +256,7 @@ fn put_proposal<'o>(fields: Fields<'o>, proposal: Option<&Proposal>) -> Fields<'
     })
 }
 
-fn put_claims<'o>(fields: Fields<'o>, claims: &Claims) -> Fields<'o> {
+fn put_claims<'o>(fields: StructEncoder<'o>, claims: &VoterClaims) -> StructEncoder<'o> {
     let accepted = claims.accepted.as_ref();
     let fields = put_proposal(fields, claims.promise.as_ref());
     put_proposal(fields, accepted.map(|a| &a.proposal)).child(Some(accepted), |fields, accepted| {
@@ -256,8 +268,8 @@ fn put_claims<'o>(fields: Fields<'o>, claims: &Claims) -> Fields<'o> {
     })
 }
 
-fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
-    Fields::new(out)
+fn put_entry(out: &mut Vec<u8>, entry: &AddressRingEntry) {
+    StructEncoder::new(out)
         .uint(entry.token.into())
         .uint(entry.peer.as_u64())
         .uint(entry.version.into())
@@ -265,14 +277,14 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
         .end();
 }
 
-fn put_ring<'o>(fields: Fields<'o>, ring: &Ring) -> Fields<'o> {
+fn put_ring<'o>(fields: StructEncoder<'o>, ring: &Ring) -> StructEncoder<'o> {
     put_range(fields, ring.range)
         .uint(ring.peer.as_u64())
         .slice(ring.entries.iter(), put_entry)
         .slice(ring.seeds.iter(), put_name)
 }
 
-fn uint32(value: &Value<'_>, field: &'static str) -> Result<u32, MessageError> {
+fn uint32(value: &GobValue<'_>, field: &'static str) -> Result<u32, MessageError> {
     u32::try_from(value.uint(field)?).map_err(|_| MessageError::OutOfRange(field))
 }
 
@@ -283,7 +295,7 @@ fn decode_range(payload: &[u8]) -> Result<(Range, &[u8]), MessageError> {
     Ok((fields_to_range(&value)?, decoder.rest()))
 }
 
-fn fields_to_range(value: &Value<'_>) -> Result<Range, MessageError> {
+fn fields_to_range(value: &GobValue<'_>) -> Result<Range, MessageError> {
     let start = uint32(value, "Start")?;
     let end = uint32(value, "End")?;
     if start > end {
@@ -293,15 +305,15 @@ fn fields_to_range(value: &Value<'_>) -> Result<Range, MessageError> {
 }
 
 /// Returns `None` if the peer name is invalid.
-fn decode_node(value: &Value<'_>) -> Result<Option<NodeId>, MessageError> {
+fn decode_node(value: &GobValue<'_>) -> Result<Option<NodeId>, MessageError> {
     let uid = value.uint("UID")?;
     Ok(PeerName::from_u64(value.uint("Name")?).map(|name| NodeId { name, uid }))
 }
 
-/// Decodes a proposal. The inner result is `Ok(None)` for round 0 (no proposal), and an error if the proposer is
-/// invalid.
+/// Decodes a proposal. The inner result is `Ok(None)` for round 0 (no proposal), and an error if
+/// the proposer is invalid.
 fn decode_proposal(
-    value: &Value<'_>,
+    value: &GobValue<'_>,
     field: &'static str,
 ) -> Result<Result<Option<Proposal>, ()>, MessageError> {
     let value = value.child(field)?;
@@ -315,7 +327,7 @@ fn decode_proposal(
 }
 
 /// Returns `None` for inconsistent claims.
-fn decode_claims(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
+fn decode_claims(value: &GobValue<'_>) -> Result<Option<VoterClaims>, MessageError> {
     let promise = decode_proposal(value, "Promise")?;
     let accepted = decode_proposal(value, "Accepted")?;
     let chosen = value.child("AcceptedVal")?;
@@ -327,7 +339,7 @@ fn decode_claims(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
 
     let Some(proposal) = accepted else {
         let accepted = None;
-        return Ok(Some(Claims { promise, accepted }));
+        return Ok(Some(VoterClaims { promise, accepted }));
     };
 
     let (Some(origin), Ok(value)) = (origin, decode_names(names, "Value")) else {
@@ -337,15 +349,18 @@ fn decode_claims(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
         return Ok(None);
     }
 
-    let accepted = Some(Accepted {
+    let accepted = Some(AcceptedValue {
         proposal,
         value,
         origin,
     });
-    Ok(Some(Claims { promise, accepted }))
+    Ok(Some(VoterClaims { promise, accepted }))
 }
 
-fn decode_names(values: &[Value<'_>], field: &'static str) -> Result<Vec<PeerName>, MessageError> {
+fn decode_names(
+    values: &[GobValue<'_>],
+    field: &'static str,
+) -> Result<Vec<PeerName>, MessageError> {
     values
         .iter()
         .map(|value| {
@@ -354,12 +369,12 @@ fn decode_names(values: &[Value<'_>], field: &'static str) -> Result<Vec<PeerNam
         .collect()
 }
 
-fn decode_peer(value: &Value<'_>) -> Result<PeerName, MessageError> {
+fn decode_peer(value: &GobValue<'_>) -> Result<PeerName, MessageError> {
     PeerName::from_u64(value.uint("Peer")?).ok_or(MessageError::OutOfRange("Peer"))
 }
 
-fn decode_entry(value: &Value<'_>) -> Result<Entry, MessageError> {
-    Ok(Entry {
+fn decode_entry(value: &GobValue<'_>) -> Result<AddressRingEntry, MessageError> {
+    Ok(AddressRingEntry {
         token: uint32(value, "Token")?,
         peer: decode_peer(value)?,
         version: uint32(value, "Version")?,
@@ -368,12 +383,13 @@ fn decode_entry(value: &Value<'_>) -> Result<Entry, MessageError> {
     })
 }
 
-/// Decodes a ring from a gob value, as used in messages and in Weave Net's data file. Does not check the
-/// ring's invariants.
+/// Decodes a ring from a gob value, as used in messages and in Weave Net's data file. Does not
+/// check the ring's invariants.
 ///
 /// # Errors
-/// Fails if a field has the wrong type or is out of range, or if there are too many entries or seeds.
-pub fn decode_ring(value: &Value<'_>) -> Result<Ring, MessageError> {
+/// Fails if a field has the wrong type or is out of range, or if there are too many entries or
+/// seeds.
+pub fn decode_ring(value: &GobValue<'_>) -> Result<Ring, MessageError> {
     let entries = value.slice("Entries")?;
     let seeds = value.slice("Seeds")?;
     if entries.len() > MAX_ENTRIES {
@@ -403,10 +419,10 @@ mod tests {
         PeerName::from_u64(number).unwrap()
     }
 
-    fn named_one() -> State {
-        State {
+    fn named_one() -> IpamStateMessage {
+        IpamStateMessage {
             nicknames: BTreeMap::from([(peer(1), "one".to_owned())]),
-            ..State::default()
+            ..IpamStateMessage::default()
         }
     }
 
@@ -416,8 +432,8 @@ mod tests {
     }
 
     /// Example states of control.md A.1.
-    fn states() -> Vec<(&'static str, State)> {
-        let entry = |token, peer| Entry {
+    fn states() -> Vec<(&'static str, IpamStateMessage)> {
+        let entry = |token, peer| AddressRingEntry {
             token,
             peer,
             version: 0,
@@ -436,19 +452,22 @@ mod tests {
         };
         let promised = |uid, value: Option<Vec<PeerName>>| {
             let p = proposal(uid);
-            let accepted = value.map(|value| Accepted {
+            let accepted = value.map(|value| AcceptedValue {
                 proposal: p,
                 value,
                 origin: p,
             });
             let promise = Some(p);
-            Some(Nodes::from([(p.proposer, Claims { promise, accepted })]))
+            Some(Nodes::from([(
+                p.proposer,
+                VoterClaims { promise, accepted },
+            )]))
         };
-        let with_paxos = |paxos| State {
+        let with_paxos = |paxos| IpamStateMessage {
             paxos,
             ..named_one()
         };
-        let with_ring = State {
+        let with_ring = IpamStateMessage {
             ring: Some(ring),
             ..named_one()
         };
@@ -470,7 +489,11 @@ mod tests {
     #[test]
     fn states_of_the_specification() {
         for (name, state) in states() {
-            assert_eq!(State::decode(&vector(name)).as_ref(), Ok(&state), "{name}");
+            assert_eq!(
+                IpamStateMessage::decode(&vector(name)).as_ref(),
+                Ok(&state),
+                "{name}"
+            );
             // The encoding contains the same values as Weave Net's, and omits the same ones.
             let ours = state.encode(1_600_000_000);
             let theirs = vector(name);
@@ -487,20 +510,23 @@ mod tests {
             end: 0x0a30_0000,
         };
         for (kind, message) in [
-            (0, Unicast::SpaceRequest(range)),
-            (2, Unicast::SpaceDenied(range)),
+            (0, IpamUnicast::SpaceRequest(range)),
+            (2, IpamUnicast::SpaceDenied(range)),
         ] {
             let theirs = [&[kind], vector("ipam-range").as_slice()].concat();
-            assert_eq!(Unicast::decode(&theirs).as_ref(), Ok(&message));
-            assert_eq!(Unicast::decode(&message.encode(0)), Ok(message));
+            assert_eq!(IpamUnicast::decode(&theirs).as_ref(), Ok(&message));
+            assert_eq!(IpamUnicast::decode(&message.encode(0)), Ok(message));
         }
     }
 
     #[test]
     fn unknown_kinds() {
-        assert_eq!(Unicast::decode(&[]), Err(MessageError::UnknownKind));
-        assert_eq!(Unicast::decode(&[4, 1, 2]), Err(MessageError::UnknownKind));
-        assert!(Unicast::decode(&[0]).is_err());
+        assert_eq!(IpamUnicast::decode(&[]), Err(MessageError::UnknownKind));
+        assert_eq!(
+            IpamUnicast::decode(&[4, 1, 2]),
+            Err(MessageError::UnknownKind)
+        );
+        assert!(IpamUnicast::decode(&[0]).is_err());
     }
 
     #[test]
@@ -509,7 +535,7 @@ mod tests {
         strange
             .nicknames
             .insert(peer(2), "x".repeat(MAX_NICKNAME + 1));
-        let decoded = State::decode(&strange.encode(0)).unwrap();
+        let decoded = IpamStateMessage::decode(&strange.encode(0)).unwrap();
         assert_eq!(decoded.nicknames, named_one().nicknames);
 
         let backwards = encode_range(Range { start: 5, end: 4 });
@@ -517,7 +543,9 @@ mod tests {
             decode_range(&backwards),
             Err(MessageError::OutOfRange("Start"))
         );
-        let wide = encode(&RANGE, |out| Fields::new(out).uint(0).uint(1 << 32).end());
+        let wide = encode(&RANGE, |out| {
+            StructEncoder::new(out).uint(0).uint(1 << 32).end()
+        });
         assert_eq!(decode_range(&wide), Err(MessageError::OutOfRange("End")));
     }
 
@@ -528,7 +556,7 @@ mod tests {
             let mut bytes = vector(name);
             let at = at.index(bytes.len());
             bytes[at] = byte;
-            let _ = State::decode(&bytes);
+            let _ = IpamStateMessage::decode(&bytes);
         }
     }
 }

@@ -1,6 +1,9 @@
-//! Address operations: allocate, claim, free, and waiting for the first IPAM ring (control.md 1.10).
+//! Address operations: allocate, claim, free, and waiting for the first IPAM ring (control.md
+//! 1.10).
 //!
-//! Each request has a `RequestId` and is answered with a `Reply`. A request that needs a ring, free space or another peer's answer stays pending, and is retried on each tick and whenever the ring changes.
+//! Each request has a `RequestId` and is answered with a `IpamReply`. A request that needs a ring,
+//! free space or another peer's answer stays pending, and is retried on each tick and whenever the
+//! ring changes.
 
 mod claims;
 
@@ -14,7 +17,7 @@ use weave_types::address::{Address, Cidr, CidrError, Range};
 use weave_types::name::PeerName;
 use weave_types::network::NetworkName;
 
-use super::adopt::{Adopted, Adoption};
+use super::adopt::{AdoptionOutcome, PendingAdoption};
 use super::allocator::Allocator;
 use super::quota::covers;
 use super::space::single;
@@ -33,7 +36,7 @@ pub const MAX_PENDING: usize = 65_536;
 
 /// Result of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reply {
+pub enum IpamReply {
     /// Allocated address, with the prefix length of the requested subnet.
     Allocated(Cidr),
     /// Success of a claim, or of waiting for a ring.
@@ -43,7 +46,7 @@ pub enum Reply {
     /// Removal of a peer; number of free addresses gained.
     Removed(u32),
     /// Adoption of another peer's ring, with the outcome for the addresses in use.
-    Adopted(Adopted),
+    Adopted(AdoptionOutcome),
     Failed(IpamError),
 }
 
@@ -133,27 +136,27 @@ pub enum IpamError {
 
 /// Requests that wait for a ring, for free space, or for another peer's reply; oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct PendingOperations {
     pub(crate) ring_waiters: Vec<RequestId>,
-    pub(crate) claims: Vec<Claim>,
-    pub(crate) allocates: Vec<Allocate>,
+    pub(crate) claims: Vec<AddressClaim>,
+    pub(crate) allocates: Vec<PendingAllocation>,
     /// Time since which allocations have been pending.
     pub(crate) allocates_since: Option<Now>,
-    pub(crate) adoptions: Vec<Adoption>,
+    pub(crate) adoptions: Vec<PendingAdoption>,
 }
 
 #[derive(Debug)]
-pub(super) struct Allocate {
+pub(super) struct PendingAllocation {
     request: RequestId,
     pub(crate) id: String,
     pub(crate) subnet: Cidr,
-    preference: Preference,
+    preference: AddressPreference,
     kind: OwnerKind,
 }
 
 /// Order in which an allocation tries the free addresses of this peer's space.
 #[derive(Debug, Clone, Default)]
-pub struct Preference {
+pub struct AddressPreference {
     /// Address that is taken if it is free.
     pub first: Option<Address>,
     /// Addresses that are taken only as the last resort.
@@ -162,7 +165,7 @@ pub struct Preference {
     pub excluded: BTreeSet<Address>,
 }
 
-impl Preference {
+impl AddressPreference {
     /// Returns the preference for one address, if there is one.
     #[must_use]
     pub fn of(first: Option<Address>) -> Self {
@@ -178,7 +181,8 @@ impl Preference {
 pub struct ClaimOptions {
     /// Whether the ID is a container's, whose addresses are released when Docker reports its death.
     pub is_container: bool,
-    /// Whether to reply with success at once while the owner of the address is unknown; the claim continues.
+    /// Whether to reply with success at once while the owner of the address is unknown; the claim
+    /// continues.
     pub no_error_on_unknown: bool,
 }
 
@@ -193,7 +197,7 @@ impl ClaimOptions {
 }
 
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct AddressClaim {
     request: RequestId,
     pub(crate) id: String,
     pub(crate) cidr: Cidr,
@@ -202,7 +206,7 @@ pub(super) struct Claim {
     answered: bool,
 }
 
-impl Pending {
+impl PendingOperations {
     pub(super) fn count(&self) -> usize {
         self.ring_waiters.len() + self.claims.len() + self.allocates.len()
     }
@@ -220,7 +224,7 @@ impl Allocator {
     /// Returns whether a request may start; otherwise replies with the refusal.
     fn admit(&mut self, request: RequestId) -> bool {
         if self.lifecycle.stopping {
-            self.outbox.reply(request, Reply::Cancelled);
+            self.outbox.reply(request, IpamReply::Cancelled);
         } else if self.pending.count() >= MAX_PENDING {
             self.outbox.fail(request, IpamError::TooManyPending);
         } else {
@@ -229,9 +233,9 @@ impl Allocator {
         false
     }
 
-    /// Allocates an address in `subnet` to `id`: the address that the ID already has there, else the lowest
-    /// free one. The request stays pending until an address is free. The caller has checked that the
-    /// container is alive, if requested.
+    /// Allocates an address in `subnet` to `id`: the address that the ID already has there, else
+    /// the lowest free one. The request stays pending until an address is free. The caller has
+    /// checked that the container is alive, if requested.
     pub fn allocate(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -240,7 +244,13 @@ impl Allocator {
         subnet: Cidr,
         kind: OwnerKind,
     ) {
-        self.allocate_preferring(out, request, id, (subnet, Preference::default()), kind);
+        self.allocate_preferring(
+            out,
+            request,
+            id,
+            (subnet, AddressPreference::default()),
+            kind,
+        );
     }
 
     /// Same as [`Self::allocate`], but with a preference among the free addresses.
@@ -249,10 +259,11 @@ impl Allocator {
         out: &mut dyn ChannelContext,
         request: RequestId,
         id: &str,
-        (subnet, mut preference): (Cidr, Preference),
+        (subnet, mut preference): (Cidr, AddressPreference),
         kind: OwnerKind,
     ) {
-        // Skip the first address of a custom subnet. On a Docker bridge it belongs to the host, so projects with their own subnet tend to trust it.
+        // Skip the first address of a custom subnet. On a Docker bridge it belongs to the host, so
+        // projects with their own subnet tend to trust it.
         if let Some(network) = self
             .networks
             .at(subnet.ip())
@@ -263,7 +274,7 @@ impl Allocator {
         }
 
         if self.admit(request) {
-            let allocate = Allocate {
+            let allocate = PendingAllocation {
                 request,
                 id: id.to_owned(),
                 subnet,
@@ -276,19 +287,24 @@ impl Allocator {
         self.finish();
     }
 
-    fn attempt_allocate(&mut self, out: &mut dyn ChannelContext, allocate: Allocate) {
+    fn attempt_allocate(&mut self, out: &mut dyn ChannelContext, allocate: PendingAllocation) {
         match self.try_allocate(out, &allocate) {
             Some(reply) => self.outbox.reply(allocate.request, reply),
             None => self.pending.allocates.push(allocate),
         }
     }
 
-    /// Allocates from this peer's own space. If no address is free there, requests space from another peer.
-    fn try_allocate(&mut self, out: &mut dyn ChannelContext, allocate: &Allocate) -> Option<Reply> {
-        let Allocate { id, subnet, .. } = allocate;
+    /// Allocates from this peer's own space. If no address is free there, requests space from
+    /// another peer.
+    fn try_allocate(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        allocate: &PendingAllocation,
+    ) -> Option<IpamReply> {
+        let PendingAllocation { id, subnet, .. } = allocate;
         let prefix_len = subnet.prefix_len;
         if prefix_len > 30 {
-            return Some(Reply::Failed(CidrError::TooSmall(*subnet).into()));
+            return Some(IpamReply::Failed(CidrError::TooSmall(*subnet).into()));
         }
         if !self.is_synchronised(out) {
             return None;
@@ -298,23 +314,23 @@ impl Allocator {
         let mut owned = self.owned.addresses_of(id).iter().map(|own| own.addr);
         if let Some(addr) = owned.find(|addr| range.contains(*addr)) {
             if self.is_orphan(addr) {
-                // The address now lies in another peer's range, and that peer has not yet said whether it can stay in
-                // use.
+                // The address now lies in another peer's range, and that peer has not yet said
+                // whether it can stay in use.
                 return None;
             }
             self.containers.dead.remove(id);
-            return Some(Reply::Allocated(Cidr { addr, prefix_len }));
+            return Some(IpamReply::Allocated(Cidr { addr, prefix_len }));
         }
 
         if !self.allocates_in(*subnet) {
             let allocation_range = self.config.allocation_range;
-            return Some(Reply::Failed(IpamError::OutOfBounds(
+            return Some(IpamReply::Failed(IpamError::OutOfBounds(
                 *subnet,
                 allocation_range,
             )));
         }
         if self.lifecycle.read_only {
-            return Some(Reply::Failed(IpamError::NotSaved));
+            return Some(IpamReply::Failed(IpamError::NotSaved));
         }
 
         self.start_bootstrap(out);
@@ -326,13 +342,13 @@ impl Allocator {
         if let Some(addr) = self.take_preferring(source.host_range(), &allocate.preference) {
             let cidr = Cidr { addr, prefix_len };
             self.record(id, allocate.kind, cidr);
-            return Some(Reply::Allocated(cidr));
+            return Some(IpamReply::Allocated(cidr));
         }
 
         if let Some(error) = self.limit_error(source)
             && !self.ring.is_empty()
         {
-            return Some(Reply::Failed(error));
+            return Some(IpamReply::Failed(error));
         }
 
         self.request_space(out, source);
@@ -340,7 +356,7 @@ impl Allocator {
     }
 
     /// Takes a free address of a range from this peer's space.
-    fn take_preferring(&mut self, hosts: Range, preference: &Preference) -> Option<Address> {
+    fn take_preferring(&mut self, hosts: Range, preference: &AddressPreference) -> Option<Address> {
         // Claim the excluded addresses for the duration of the search, so that it cannot find them.
         let set_aside: Vec<_> = preference
             .excluded
@@ -387,7 +403,8 @@ impl Allocator {
         Some(IpamError::Quota(subnet, self.config.nickname.clone()))
     }
 
-    /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and its subnet has plenty. Returns whether it did.
+    /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and its subnet has
+    /// plenty. Returns whether it did.
     ///
     /// # Errors
     /// [`IpamError::NotSaved`] in read-only mode.
@@ -408,8 +425,8 @@ impl Allocator {
         Ok(is_taken)
     }
 
-    /// Returns whether this peer would use at most half of its share of a subnet with one more address. Addresses that no
-    /// container needs therefore never fill a subnet.
+    /// Returns whether this peer would use at most half of its share of a subnet with one more
+    /// address. Addresses that no container needs therefore never fill a subnet.
     fn has_plenty(&self, subnet: Range) -> bool {
         let parts = self.ring.ranges().filter(|(part, _)| part.overlaps(subnet));
         let owners: BTreeSet<_> = parts.map(|(_, entry)| entry.peer).collect();
@@ -432,10 +449,11 @@ impl Allocator {
         owned.iter().any(|own| own.addr == addr)
     }
 
-    /// Starts the creation of the first ring if necessary, and replies as soon as a ring exists or the daemon stops.
+    /// Starts the creation of the first ring if necessary, and replies as soon as a ring exists or
+    /// the daemon stops.
     pub fn prime(&mut self, out: &mut dyn ChannelContext, request: RequestId) {
         if self.lifecycle.stopping {
-            self.outbox.reply(request, Reply::Done);
+            self.outbox.reply(request, IpamReply::Done);
         } else if self.admit(request) {
             self.pending.ring_waiters.push(request);
             self.answer_ring_waiters(out);
@@ -450,7 +468,7 @@ impl Allocator {
 
         if !self.ring.is_empty() {
             for request in std::mem::take(&mut self.pending.ring_waiters) {
-                self.outbox.reply(request, Reply::Done);
+                self.outbox.reply(request, IpamReply::Done);
             }
         }
     }
@@ -483,7 +501,7 @@ impl Allocator {
     pub fn stop(&mut self) {
         self.lifecycle.stopping = true;
         for request in std::mem::take(&mut self.pending.ring_waiters) {
-            self.outbox.reply(request, Reply::Done);
+            self.outbox.reply(request, IpamReply::Done);
         }
 
         self.cancel_pending(|_| true);
@@ -501,7 +519,8 @@ impl Allocator {
         self.outbox.cancel(requests);
     }
 
-    /// Returns the addresses of `id` inside `subnet` (`None`: the default subnet), in order of allocation.
+    /// Returns the addresses of `id` inside `subnet` (`None`: the default subnet), in order of
+    /// allocation.
     #[must_use]
     pub fn lookup(&self, id: &str, subnet: Option<Cidr>) -> Vec<Cidr> {
         let range = subnet.unwrap_or(self.config.default_subnet).host_range();
@@ -509,8 +528,8 @@ impl Allocator {
         cidrs.filter(|c| range.contains(c.addr)).collect()
     }
 
-    /// Returns addresses that `id` lost to another peer but may still use. The caller removes them from the
-    /// container.
+    /// Returns addresses that `id` lost to another peer but may still use. The caller removes them
+    /// from the container.
     #[must_use]
     pub fn lookup_lost(&self, id: &str, subnet: Option<Cidr>) -> Vec<Cidr> {
         let range = subnet.unwrap_or(self.config.default_subnet).host_range();
@@ -530,7 +549,8 @@ impl Allocator {
     /// Releases one address. Report success only after [`Allocator::take_changes`] has been saved.
     ///
     /// # Errors
-    /// [`IpamError::NotFound`] if `id` does not have the address; otherwise [`IpamError::NotSaved`] in read-only mode.
+    /// [`IpamError::NotFound`] if `id` does not have the address; otherwise [`IpamError::NotSaved`]
+    /// in read-only mode.
     pub fn free(&mut self, id: &str, addr: Address) -> Result<(), IpamError> {
         if self.lifecycle.read_only
             && self
@@ -561,10 +581,12 @@ impl Allocator {
         Ok(())
     }
 
-    /// Releases all addresses of an ID. Report success only after [`Allocator::take_changes`] has been saved.
+    /// Releases all addresses of an ID. Report success only after [`Allocator::take_changes`] has
+    /// been saved.
     ///
     /// # Errors
-    /// [`IpamError::NothingOwned`] if `id` has no address; otherwise [`IpamError::NotSaved`] in read-only mode.
+    /// [`IpamError::NothingOwned`] if `id` has no address; otherwise [`IpamError::NotSaved`] in
+    /// read-only mode.
     pub fn free_all(&mut self, id: &str) -> Result<(), IpamError> {
         if self.lifecycle.read_only && !self.owned.addresses_of(id).is_empty() {
             return Err(IpamError::NotSaved);

@@ -1,6 +1,6 @@
-//! Recovery of orphaned addresses: in use on this host, although their range now belongs to another peer.
-//! They result from a takeover while this peer was unreachable, or from the adoption of another IPAM ring. Each
-//! address is claimed back from its new owner.
+//! Recovery of orphaned addresses: in use on this host, although their range now belongs to another
+//! peer. They result from a takeover while this peer was unreachable, or from the adoption of
+//! another IPAM ring. Each address is claimed back from its new owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::message::Unicast;
+use super::message::IpamUnicast;
 use super::operations::EXPOSE;
 use super::space::single;
 
@@ -25,7 +25,7 @@ const MAX_LOST: usize = 4096;
 
 /// Orphaned addresses and the attempts to recover them.
 #[derive(Debug, Default)]
-pub(super) struct Orphans {
+pub(super) struct OrphanedAddresses {
     /// Whether any address in use belongs to another peer's range.
     pub(crate) exist: bool,
     /// Requests to the new owners.
@@ -61,7 +61,8 @@ impl Allocator {
             && self.ring.owner(addr) != Some(self.config.name)
     }
 
-    /// Returns all orphaned addresses, each with the ID of the container or other user on this host.
+    /// Returns all orphaned addresses, each with the ID of the container or other user on this
+    /// host.
     pub(super) fn orphans(&self) -> Vec<(String, Cidr)> {
         if !self.orphans.exist {
             return Vec::new();
@@ -74,7 +75,8 @@ impl Allocator {
         orphans.map(|(id, cidr)| (id.to_owned(), cidr)).collect()
     }
 
-    /// Returns the addresses that a host with a key keeps asking for, although their new owners have refused.
+    /// Returns the addresses that a host with a key keeps asking for, although their new owners
+    /// have refused.
     pub(super) fn refused_orphans(&self) -> Vec<LostAddress> {
         self.orphans()
             .into_iter()
@@ -96,12 +98,14 @@ impl Allocator {
         })
     }
 
-    /// Returns whether this host is ephemeral or on hold, and keeps the user of one of its addresses disconnected.
+    /// Returns whether this host is ephemeral or on hold, and keeps the user of one of its
+    /// addresses disconnected.
     pub(super) fn is_disconnected(&self, addr: Address) -> bool {
         self.is_paused() || (self.is_ephemeral() && self.is_orphan(addr))
     }
 
-    /// Returns the addresses that containers of this host have, but at which other hosts would reach nothing or a stranger.
+    /// Returns the addresses that containers of this host have, but at which other hosts would
+    /// reach nothing or a stranger.
     #[must_use]
     pub fn unusable_addresses(&self) -> BTreeSet<Address> {
         let lost = self.orphans.lost.keys().copied();
@@ -153,13 +157,13 @@ impl Allocator {
             );
             sent += 1;
             // An unreachable owner is asked again later.
-            let _ = self.send(out, owner, &Unicast::SpaceRequest(single(addr)));
+            let _ = self.send(out, owner, &IpamUnicast::SpaceRequest(single(addr)));
         }
     }
 
-    /// Handles an owner's refusal to return an address. The second refusal by the same owner removes the address from
-    /// its container's record and marks it as lost. The first one is not final: the owner may just have passed the
-    /// address on to another peer.
+    /// Handles an owner's refusal to return an address. The second refusal by the same owner
+    /// removes the address from its container's record and marks it as lost. The first one is not
+    /// final: the owner may just have passed the address on to another peer.
     pub(super) fn on_recovery_refused(&mut self, now: Now, owner: PeerName, addr: Address) {
         if !self.is_orphan(addr) {
             return;
@@ -177,7 +181,8 @@ impl Allocator {
         let Some((id, cidr)) = self.owned.addresses().find(|(_, c)| c.addr == addr) else {
             return;
         };
-        // With host keys, other hosts drop the container's packets. They pass again if the address becomes free.
+        // With host keys, other hosts drop the container's packets. They pass again if the address
+        // becomes free.
         if self.has_host_keys() && (id == EXPOSE || self.containers.attached.contains(&addr)) {
             return;
         }

@@ -3,29 +3,30 @@
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::operations::{IpamError, Reply, RequestId};
+use super::operations::{IpamError, IpamReply, RequestId};
 use super::takeover_channel::TakeoverMessage;
 
 /// Output that may leave the process once the changes that caused it have been saved.
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
-    replies: Vec<(RequestId, Reply)>,
+pub(super) struct AllocatorOutbox {
+    replies: Vec<(RequestId, IpamReply)>,
     /// Messages with their receivers (`None`: all peers).
     pub(crate) messages: Vec<(Option<PeerName>, TakeoverMessage)>,
 }
 
-impl Outbox {
-    pub(crate) fn reply(&mut self, request: RequestId, reply: Reply) {
+impl AllocatorOutbox {
+    pub(crate) fn reply(&mut self, request: RequestId, reply: IpamReply) {
         self.replies.push((request, reply));
     }
 
     pub(crate) fn fail(&mut self, request: RequestId, error: IpamError) {
-        self.reply(request, Reply::Failed(error));
+        self.reply(request, IpamReply::Failed(error));
     }
 
     pub(crate) fn cancel(&mut self, requests: impl IntoIterator<Item = RequestId>) {
         let requests = requests.into_iter();
-        self.replies.extend(requests.map(|r| (r, Reply::Cancelled)));
+        self.replies
+            .extend(requests.map(|r| (r, IpamReply::Cancelled)));
     }
 
     /// Queues a message to all peers.
@@ -41,11 +42,12 @@ impl Outbox {
 impl Allocator {
     /// Returns the replies since the last call. Send them only after the result of
     /// [`Allocator::take_changes`] has been saved.
-    pub fn take_replies(&mut self) -> Vec<(RequestId, Reply)> {
+    pub fn take_replies(&mut self) -> Vec<(RequestId, IpamReply)> {
         std::mem::take(&mut self.outbox.replies)
     }
 
-    /// Returns the messages to send on the takeover channel, each with its receiver (`None`: all peers).
+    /// Returns the messages to send on the takeover channel, each with its receiver (`None`: all
+    /// peers).
     pub fn take_takeover_messages(&mut self) -> Vec<(Option<PeerName>, TakeoverMessage)> {
         std::mem::take(&mut self.outbox.messages)
     }

@@ -1,5 +1,5 @@
-//! Records of the addresses that each container or other ID owns on this host. Persisted, never sent to other
-//! peers.
+//! Records of the addresses that each container or other ID owns on this host. Persisted, never
+//! sent to other peers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -27,17 +27,17 @@ pub struct OwnedRecord {
 
 /// Address records of this host.
 #[derive(Debug, Default)]
-pub(super) struct Owned {
+pub(super) struct OwnedAddresses {
     /// Records by sequence number, so that listings are in order of allocation.
     records: BTreeMap<u64, OwnedRecord>,
     by_id: HashMap<String, u64>,
     by_addr: HashMap<Address, u64>,
     next: u64,
-    /// Numbers of the records changed since [`Owned::take_changes`].
+    /// Numbers of the records changed since [`OwnedAddresses::take_changes`].
     changed: BTreeSet<u64>,
 }
 
-impl Owned {
+impl OwnedAddresses {
     /// Restores saved records under their old numbers.
     pub(crate) fn from_records(records: BTreeMap<u64, OwnedRecord>) -> Self {
         let mut owned = Self::default();
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn records() {
-        let mut owned = Owned::default();
+        let mut owned = OwnedAddresses::default();
         owned.add("b", OwnerKind::Other, cidr(1));
         owned.add("a", OwnerKind::Container, cidr(2));
         owned.add("b", OwnerKind::Container, cidr(3));
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(records[&1].id, "a");
         assert!(owned.take_changes().is_empty());
 
-        let mut owned = Owned::from_records(records.clone());
+        let mut owned = OwnedAddresses::from_records(records.clone());
         assert!(owned.take_changes().is_empty() && owned.records().eq(records.values()));
         assert!(!owned.remove("a", 1));
         assert!(owned.remove("b", 1));

@@ -1,44 +1,47 @@
-//! Defence of this peer's address ranges: when another peer's IPAM ring assigns one of them to someone else, decides
-//! whether that is a real takeover, to be accepted, or an error, to be corrected.
+//! Defence of this peer's address ranges: when another peer's IPAM ring assigns one of them to
+//! someone else, decides whether that is a real takeover, to be accepted, or an error, to be
+//! corrected.
 //!
-//! Only an unreachable peer can lose ranges to a takeover. A peer that has been in contact with all other
-//! owners therefore rejects a change of ownership by publishing a newer entry, so that wrong information from
-//! one peer does not persist. With host keys, signatures do that (`signed.rs`).
+//! Only an unreachable peer can lose ranges to a takeover. A peer that has been in contact with all
+//! other owners therefore rejects a change of ownership by publishing a newer entry, so that wrong
+//! information from one peer does not persist. With host keys, signatures do that (`signed.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tracing::{info, warn};
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 use weave_types::Now;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
 use super::merge::MergePolicy;
-use super::ring::{Entry, Ring, RingError};
+use super::ring::{AddressRingEntry, Ring, RingError};
 use super::space::merge_adjacent;
 
 /// Time after the return of another owner in which that owner may still report a takeover.
 const ACCEPT_AFTER_RETURN: Duration = Duration::from_secs(40);
-/// Time in which takeovers are accepted after the start of this process, or after `rmpeer` has announced one. Shorter
-/// than [`ACCEPT_AFTER_RETURN`], because the new ring arrives at once in both cases.
+/// Time in which takeovers are accepted after the start of this process, or after `rmpeer` has
+/// announced one. Shorter than [`ACCEPT_AFTER_RETURN`], because the new ring arrives at once in
+/// both cases.
 const ACCEPT_AFTER_START: Duration = Duration::from_secs(10);
 /// Time after the gain of a range in which its former owner can still claim the range.
 const RECENT_GAIN_PERIOD: Duration = Duration::from_secs(120);
 /// Minimum time between two log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum rate of corrections. Two peers that both claim a range would correct each other for ever; above
-/// this rate the contradiction is reported as a conflict, which an administrator can resolve.
-const CORRECTION_RATE: Rate = Rate {
+/// Maximum rate of corrections. Two peers that both claim a range would correct each other for
+/// ever; above this rate the contradiction is reported as a conflict, which an administrator can
+/// resolve.
+const CORRECTION_RATE: RefillRate = RefillRate {
     burst: 50,
     every: Duration::from_secs(20),
 };
 
 /// Evidence of whether a takeover of this peer's ranges can have gone unnoticed.
 #[derive(Debug, Default)]
-pub(super) struct Ownership {
+pub(super) struct TakeoverEvidence {
     /// Whether the ring was loaded from disk, and other peers may have changed it since.
     loaded: bool,
     /// Time until which reported takeovers are accepted.
@@ -56,7 +59,7 @@ pub(super) struct Ownership {
 }
 
 /// Result of merging another peer's ring.
-pub(super) struct Merged {
+pub(super) struct MergedRing {
     pub(crate) ring: Ring,
     pub(crate) changed: bool,
     /// Ranges that this peer owns only since the merge.
@@ -65,7 +68,7 @@ pub(super) struct Merged {
     pub(crate) corrected: usize,
 }
 
-impl Ownership {
+impl TakeoverEvidence {
     /// Returns the state for a ring loaded from disk.
     pub(crate) fn loaded() -> Self {
         Self {
@@ -117,20 +120,21 @@ impl Allocator {
             .collect()
     }
 
-    /// Returns the result of merging another peer's ring into this peer's, without applying it. Fails if the rings
-    /// contradict each other, or if a correction would exceed [`CORRECTION_RATE`].
+    /// Returns the result of merging another peer's ring into this peer's, without applying it.
+    /// Fails if the rings contradict each other, or if a correction would exceed
+    /// [`CORRECTION_RATE`].
     pub(super) fn try_merge(
         &self,
         out: &dyn ChannelContext,
         theirs: &Ring,
-    ) -> Result<Merged, RingError> {
+    ) -> Result<MergedRing, RingError> {
         let in_use = |range: Range| self.space.count_free(range) != range.size();
         let us = self.config.name;
         let mut ring = self.ring.clone();
         let changed = ring.merge_with_policy(theirs, in_use, self.merge_policy(out))?;
 
         let given = theirs.entries.iter().filter(|e| changed && e.peer != us);
-        let corrected: Vec<&Entry> = given
+        let corrected: Vec<&AddressRingEntry> = given
             .filter(|theirs| {
                 let was = self.ring.entry(theirs.token);
                 let is = ring.entry(theirs.token);
@@ -145,7 +149,7 @@ impl Allocator {
             Some(entry) if !corrections.take(out.now(), CORRECTION_RATE) => {
                 Err(RingError::OwnedByUs(entry.peer, entry.token.into()))
             }
-            _ => Ok(Merged {
+            _ => Ok(MergedRing {
                 gained: self.gained_ranges(&ring),
                 corrected: corrected.len(),
                 ring,
@@ -154,7 +158,8 @@ impl Allocator {
         }
     }
 
-    /// Publishes the corrected ring at once, before other peers use the wrong owner, and logs the correction.
+    /// Publishes the corrected ring at once, before other peers use the wrong owner, and logs the
+    /// correction.
     pub(super) fn publish_corrections(
         &mut self,
         out: &mut dyn ChannelContext,

@@ -10,19 +10,19 @@ use weave_mesh::channel::Channel;
 use weave_types::Now;
 use weave_types::address::Cidr;
 
-use super::super::allocator_tests::{Net, cidr, ip, some};
-use super::super::message::State;
+use super::super::allocator_tests::{AllocatorNetwork, cidr, ip, some};
+use super::super::message::IpamStateMessage;
 use super::super::mode::InitMode;
-use super::super::ring::{Entry, Ring};
+use super::super::ring::{AddressRingEntry, Ring};
 use super::super::sim::{UNIX, peer};
 
 const SUBNET: &str = "10.2.0.0/24";
 const LIAR: usize = 7;
 
 /// Returns peers that share a ring and have allocated one address each.
-fn net(count: usize) -> Net {
+fn net(count: usize) -> AllocatorNetwork {
     let seeds = InitMode::Seed((0..count).map(peer).collect());
-    let mut net = Net::new(SUBNET, 0, &vec![seeds; count]);
+    let mut net = AllocatorNetwork::new(SUBNET, 0, &vec![seeds; count]);
     net.gossip();
     for n in 0..count {
         net.allocate(n, "first", SUBNET).unwrap();
@@ -31,17 +31,17 @@ fn net(count: usize) -> Net {
     net
 }
 
-fn send_ring(net: &mut Net, n: usize, ring: Ring) {
-    let state = State {
+fn send_ring(net: &mut AllocatorNetwork, n: usize, ring: Ring) {
+    let state = IpamStateMessage {
         ring: Some(ring),
-        ..State::default()
+        ..IpamStateMessage::default()
     };
     net.at(n, |a, out| a.on_gossip(out, &state.encode(UNIX)).map(drop))
         .unwrap();
 }
 
 /// Disconnects the lying peer and lets time pass.
-fn disconnect_liar(net: &mut Net) {
+fn disconnect_liar(net: &mut AllocatorNetwork) {
     net.out.known.remove(&peer(LIAR));
     for _ in 0..30 {
         net.out.now += Now::from_secs(5);
@@ -57,7 +57,7 @@ fn disconnect_liar(net: &mut Net) {
 fn a_peer_that_claims_all_ranges_gets_none() {
     for version in [1, 101, 1 << 31, u32::MAX - 1, u32::MAX] {
         let mut net = net(2);
-        let entry = |token| Entry {
+        let entry = |token| AddressRingEntry {
             token: ip(token),
             peer: peer(LIAR),
             version,
@@ -89,8 +89,8 @@ fn a_peer_that_claims_all_ranges_gets_none() {
     }
 }
 
-/// `rmpeer` is the remedy if the wrong entries were accepted, for example because the owner was unreachable during the
-/// attack.
+/// `rmpeer` is the remedy if the wrong entries were accepted, for example because the owner was
+/// unreachable during the attack.
 #[test]
 fn rmpeer_recovers_ranges_stolen_with_the_highest_version() {
     let mut net = net(2);
@@ -121,7 +121,7 @@ fn rmpeer_recovers_ranges_stolen_with_the_highest_version() {
 }
 
 /// Returns the ring of a random peer with wrong entries.
-fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
+fn wrong_ring(net: &AllocatorNetwork, rng: &mut SmallRng) -> Ring {
     let mut ring = net.allocators[rng.random_range(0..3)].ring().clone();
     let versions = [0, 1, 2, 100, 1 << 30, 1 << 31, u32::MAX];
     let owners = [0, 1, 2, LIAR, LIAR, LIAR + 1];
@@ -141,7 +141,7 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
             let free = 0;
             ring.entries.insert(
                 at,
-                Entry {
+                AddressRingEntry {
                     lessor: None,
                     token,
                     peer,
@@ -162,9 +162,9 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// After any wrong rings from one peer, once that peer has left and the unreachable owners were removed
-    /// as `weave doctor` advises: all rings are equal, and each peer keeps its address and can allocate new
-    /// ones.
+    /// After any wrong rings from one peer, once that peer has left and the unreachable owners were
+    /// removed as `weave doctor` advises: all rings are equal, and each peer keeps its address and
+    /// can allocate new ones.
     #[test]
     fn the_cluster_recovers_from_a_lying_peer(seed: u64, lies in 1..12) {
         let mut rng = SmallRng::seed_from_u64(seed);

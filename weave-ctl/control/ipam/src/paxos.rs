@@ -1,13 +1,14 @@
 //! Single-decision Paxos among the peers that first divide the allocation range (control.md 1.11).
 //!
-//! Two differences from Weave Net, neither visible on the wire: Voters are persistent (see [`Voter`]),
-//! because a voter that forgets its promises could help to choose a second, different value. And a value is
-//! chosen only when a quorum has accepted it *in the same round*, because accepting equal values in different
-//! rounds does not bind later rounds.
+//! Two differences from Weave Net, neither visible on the wire: Voters are persistent (see
+//! [`Voter`]), because a voter that forgets its promises could help to choose a second, different
+//! value. And a value is chosen only when a quorum has accepted it *in the same round*, because
+//! accepting equal values in different rounds does not bind later rounds.
 //!
 //! # States
-//! A voter has *claimed nothing*, has *promised* a proposal, or has also *accepted* a value. Voters exchange
-//! these claims instead of requests and replies, and each sees from them whether a value is *chosen*.
+//! A voter has *claimed nothing*, has *promised* a proposal, or has also *accepted* a value. Voters
+//! exchange these claims instead of requests and replies, and each sees from them whether a value
+//! is *chosen*.
 //!
 //! # Invariants
 //! - A voter accepts no proposal older than its promise.
@@ -21,8 +22,8 @@ use weave_types::name::PeerName;
 /// Maximum number of voters remembered. Each restart of a Weave Net peer creates a new one.
 pub(crate) const MAX_NODES: usize = 4096;
 
-/// Identity of a voter: a peer in one of its incarnations. A peer that restarts without a saved [`Voter`] is a new
-/// incarnation.
+/// Identity of a voter: a peer in one of its incarnations. A peer that restarts without a saved
+/// [`Voter`] is a new incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeId {
     pub(crate) name: PeerName,
@@ -40,7 +41,7 @@ pub(crate) struct Proposal {
 
 /// Accepted value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Accepted {
+pub(crate) struct AcceptedValue {
     /// Proposal in which the value was accepted.
     pub(crate) proposal: Proposal,
     /// Peers among which the allocation range is to be divided.
@@ -51,15 +52,15 @@ pub(crate) struct Accepted {
 
 /// Published state of a voter.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claims {
+pub struct VoterClaims {
     /// Promise to accept no older proposal.
     pub(crate) promise: Option<Proposal>,
     /// Latest accepted value.
-    pub(crate) accepted: Option<Accepted>,
+    pub(crate) accepted: Option<AcceptedValue>,
 }
 
 /// State of all known voters.
-pub(crate) type Nodes = BTreeMap<NodeId, Claims>;
+pub(crate) type Nodes = BTreeMap<NodeId, VoterClaims>;
 
 /// Persistent state of this peer as a voter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +68,7 @@ pub struct Voter {
     /// Incarnation under which the promises were made.
     pub uid: u64,
     /// Promise and accepted value.
-    pub claims: Claims,
+    pub claims: VoterClaims,
 }
 
 /// View of the vote by one voter.
@@ -82,7 +83,7 @@ pub(crate) struct Paxos {
     nodes: Nodes,
 }
 
-impl Claims {
+impl VoterClaims {
     fn round(&self) -> u64 {
         self.promise.max(self.accepted_in()).map_or(0, |p| p.round)
     }
@@ -149,8 +150,8 @@ impl Paxos {
         self.needed = needed;
     }
 
-    /// Sets the reachable peers; only they get a part of the ring. If the table of voters is half full, unreachable
-    /// voters are removed from it.
+    /// Sets the reachable peers; only they get a part of the ring. If the table of voters is half
+    /// full, unreachable voters are removed from it.
     pub(crate) fn set_reachable_peers(&mut self, present: BTreeSet<PeerName>) {
         if self.nodes.len() >= MAX_NODES / 2 {
             let us = self.us;
@@ -177,8 +178,8 @@ impl Paxos {
         self.quorum > 0 && count >= self.quorum && needed.is_empty()
     }
 
-    /// Merges the state received from another peer, except claims with a round after `last`. Returns whether
-    /// anything was new.
+    /// Merges the state received from another peer, except claims with a round after `last`.
+    /// Returns whether anything was new.
     pub(crate) fn update_until(&mut self, mut received: Nodes, last: u64) -> bool {
         received.retain(|_, claims| claims.is_within(last));
         self.update(received)
@@ -211,7 +212,12 @@ impl Paxos {
 
     /// Makes a proposal with a higher round than all known ones.
     pub(crate) fn propose(&mut self) {
-        let highest = self.nodes.values().map(Claims::round).max().unwrap_or(0);
+        let highest = self
+            .nodes
+            .values()
+            .map(VoterClaims::round)
+            .max()
+            .unwrap_or(0);
         let proposal = Proposal {
             round: highest.saturating_add(1),
             proposer: self.us,
@@ -249,9 +255,10 @@ impl Paxos {
         changed
     }
 
-    /// Returns the value to accept once a quorum has promised this peer's proposal: the latest value accepted in that
-    /// quorum, or else the list of the reachable voters (of all voters if none is reachable).
-    fn choose(&self, promise: Proposal) -> Option<Accepted> {
+    /// Returns the value to accept once a quorum has promised this peer's proposal: the latest
+    /// value accepted in that quorum, or else the list of the reachable voters (of all voters if
+    /// none is reachable).
+    fn choose(&self, promise: Proposal) -> Option<AcceptedValue> {
         let promised = self
             .nodes
             .iter()
@@ -268,7 +275,7 @@ impl Paxos {
             None => (self.first_owners(), promise),
         };
 
-        Some(Accepted {
+        Some(AcceptedValue {
             proposal: promise,
             value,
             origin,
@@ -293,7 +300,7 @@ impl Paxos {
     /// Returns the chosen value, if the vote is decided.
     #[must_use]
     pub(crate) fn consensus(&self) -> Option<Vec<PeerName>> {
-        let mut accepted: BTreeMap<Proposal, (&Accepted, Vec<&NodeId>)> = BTreeMap::new();
+        let mut accepted: BTreeMap<Proposal, (&AcceptedValue, Vec<&NodeId>)> = BTreeMap::new();
         for (node, claims) in &self.nodes {
             if let Some(value) = claims.accepted.as_ref().filter(|a| !a.value.is_empty()) {
                 let (_, votes) = accepted
@@ -369,7 +376,8 @@ mod tests {
 
     #[test]
     fn equal_values_of_different_rounds_are_no_decision() {
-        // Voter 1 accepts a value alone; voters 2 and 3 accept another value; then voter 3 proposes the first again.
+        // Voter 1 accepts a value alone; voters 2 and 3 accept another value; then voter 3 proposes
+        // the first again.
         let p1 = 1;
         let p2 = 2;
         let p3 = 3;
@@ -377,9 +385,9 @@ mod tests {
             round,
             proposer: node(n),
         };
-        let claims = |promise, accepted, origin, value: &[u64]| Claims {
+        let claims = |promise, accepted, origin, value: &[u64]| VoterClaims {
             promise: Some(promise),
-            accepted: Some(Accepted {
+            accepted: Some(AcceptedValue {
                 proposal: accepted,
                 value: names(value),
                 origin,
@@ -410,7 +418,7 @@ mod tests {
             proposer: node(9),
         };
         let lies = |round| {
-            let claims = Claims {
+            let claims = VoterClaims {
                 promise: Some(proposal(round)),
                 accepted: None,
             };
@@ -451,7 +459,7 @@ mod tests {
     #[test]
     fn nodes_are_bounded() {
         let mut paxos = voter(1, 2);
-        let many = (1..=2 * MAX_NODES as u64).map(|n| (node(n), Claims::default()));
+        let many = (1..=2 * MAX_NODES as u64).map(|n| (node(n), VoterClaims::default()));
         paxos.update(many.collect());
         assert_eq!(paxos.nodes().len(), MAX_NODES);
         let proposal = Proposal {
@@ -461,7 +469,7 @@ mod tests {
         let promise = Some(proposal);
         paxos.update(Nodes::from([(
             node(2),
-            Claims {
+            VoterClaims {
                 promise,
                 accepted: None,
             },
@@ -470,8 +478,8 @@ mod tests {
         paxos.update_own_claims();
     }
 
-    /// Under loss, reordering, duplication and restarts, no two voters see different values chosen. Once
-    /// messages get through, all voters see the same value.
+    /// Under loss, reordering, duplication and restarts, no two voters see different values chosen.
+    /// Once messages get through, all voters see the same value.
     #[test]
     fn never_two_values() {
         for seed in 0..300 {

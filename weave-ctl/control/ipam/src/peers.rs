@@ -10,14 +10,15 @@ use super::message::{MAX_NICKNAME, MAX_NICKNAMES};
 
 /// Nicknames and clock offsets of peers.
 #[derive(Debug, Default)]
-pub(super) struct Peers {
+pub(super) struct PeerDetails {
     /// Nicknames, including that of this peer.
     pub(crate) nicknames: BTreeMap<PeerName, String>,
-    /// Each neighbour's clock minus this host's, in seconds. The limit for nicknames also bounds this table.
+    /// Each neighbour's clock minus this host's, in seconds. The limit for nicknames also bounds
+    /// this table.
     pub(crate) clock_offsets: BTreeMap<PeerName, i64>,
 }
 
-impl Peers {
+impl PeerDetails {
     pub(crate) fn new(us: PeerName, nickname: String) -> Self {
         Self {
             nicknames: BTreeMap::from([(us, nickname)]),
@@ -32,8 +33,8 @@ impl Peers {
 }
 
 impl Allocator {
-    /// Looks up in the topology the nicknames of the peers that own addresses. Gossip omits the nicknames of owners
-    /// whose ring entries have not changed.
+    /// Looks up in the topology the nicknames of the peers that own addresses. Gossip omits the
+    /// nicknames of owners whose ring entries have not changed.
     pub(super) fn learn_owner_nicknames(&mut self, out: &dyn ChannelContext) {
         let named = self
             .ring
@@ -51,7 +52,8 @@ impl Allocator {
         self.learn_nicknames(named);
     }
 
-    /// Records a neighbour's clock (`theirs`) at the time `ours` of this host, both in Unix seconds.
+    /// Records a neighbour's clock (`theirs`) at the time `ours` of this host, both in Unix
+    /// seconds.
     pub(super) fn record_clock(&mut self, neighbour: PeerName, theirs: i64, ours: i64) {
         let offsets = &mut self.peers.clock_offsets;
         if offsets.len() < MAX_NICKNAMES || offsets.contains_key(&neighbour) {

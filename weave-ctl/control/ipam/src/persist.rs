@@ -1,8 +1,9 @@
 //! Persistent state of the IP address allocator, saved incrementally.
 //!
-//! A change set contains the ring entries and address records that differ from the last save, so that the
-//! cost of a save depends on the number of changes, not on the size of the ring. A change set must be saved
-//! atomically: a ring without the matching address records, or the reverse, would allocate addresses twice.
+//! A change set contains the ring entries and address records that differ from the last save, so
+//! that the cost of a save depends on the number of changes, not on the size of the ring. A change
+//! set must be saved atomically: a ring without the matching address records, or the reverse, would
+//! allocate addresses twice.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +13,11 @@ use weave_types::name::PeerName;
 
 use super::owned::OwnedRecord;
 use super::paxos::Voter;
-use super::ring::{Entry, Ring};
+use super::ring::{AddressRingEntry, Ring};
 
 /// Complete persistent state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Persisted {
+pub struct PersistedIpam {
     /// Name of the peer that saved the state.
     pub peer: PeerName,
     /// Ring; empty until the first division.
@@ -33,7 +34,7 @@ pub struct Persisted {
 
 /// Part of the persistent state that rarely changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct PersistedHead {
     /// Name of the peer that saved the state.
     pub peer: PeerName,
     /// Allocation range.
@@ -44,13 +45,14 @@ pub struct Head {
 
 /// Difference between two saves.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Changes {
-    /// Whether all data saved before is obsolete, because it belongs to another peer or allocation range.
+pub struct IpamChanges {
+    /// Whether all data saved before is obsolete, because it belongs to another peer or allocation
+    /// range.
     pub replaces_all: bool,
     /// New head, if changed.
-    pub head: Option<Head>,
+    pub head: Option<PersistedHead>,
     /// Ring entries by token; `None` for removed ones.
-    pub entries: BTreeMap<Address, Option<Entry>>,
+    pub entries: BTreeMap<Address, Option<AddressRingEntry>>,
     /// Address records by number; `None` for removed ones.
     pub owned: BTreeMap<u64, Option<OwnedRecord>>,
     /// New voter state, if changed; the inner `None` means that the vote is over.
@@ -64,17 +66,17 @@ type Numbered<T> = BTreeMap<u64, Option<T>>;
 
 /// State at the last save, to compute the next change set.
 #[derive(Debug, Default)]
-pub(super) struct Saved {
-    head: Option<Head>,
-    entries: Vec<Entry>,
+pub(super) struct LastSavedState {
+    head: Option<PersistedHead>,
+    entries: Vec<AddressRingEntry>,
     voter: Option<Voter>,
     /// Whether the next save replaces all saved data.
     replaces_all: bool,
 }
 
-impl Persisted {
-    /// Returns the state of the same host under a new peer name: keeps the address records; the ring comes
-    /// from other peers.
+impl PersistedIpam {
+    /// Returns the state of the same host under a new peer name: keeps the address records; the
+    /// ring comes from other peers.
     #[must_use]
     pub fn renamed(self, peer: PeerName) -> Self {
         Self {
@@ -88,8 +90,8 @@ impl Persisted {
 
     /// Returns a state that consists of a head only.
     #[must_use]
-    pub fn new(head: Head) -> Self {
-        let Head { peer, range, seeds } = head;
+    pub fn new(head: PersistedHead) -> Self {
+        let PersistedHead { peer, range, seeds } = head;
         Self {
             peer,
             ring: Ring {
@@ -103,10 +105,10 @@ impl Persisted {
     }
 }
 
-impl Changes {
+impl IpamChanges {
     /// Returns the change set from an empty store to `state`.
     #[must_use]
-    pub fn all(state: Persisted) -> Self {
+    pub fn all(state: PersistedIpam) -> Self {
         Self {
             replaces_all: true,
             head: Some(head(state.peer, &state.ring)),
@@ -126,14 +128,15 @@ impl Changes {
         }
     }
 
-    /// Applies the change set to `state`. An empty state (`None`) stays empty unless the change set has a head.
-    pub fn apply(self, state: &mut Option<Persisted>) {
+    /// Applies the change set to `state`. An empty state (`None`) stays empty unless the change set
+    /// has a head.
+    pub fn apply(self, state: &mut Option<PersistedIpam>) {
         if self.replaces_all {
             *state = None;
         }
 
         if let Some(head) = self.head {
-            let state = state.get_or_insert_with(|| Persisted::new(head.clone()));
+            let state = state.get_or_insert_with(|| PersistedIpam::new(head.clone()));
             state.peer = head.peer;
             state.ring.peer = head.peer;
             state.ring.range = head.range;
@@ -145,7 +148,7 @@ impl Changes {
         };
 
         let old = state.ring.entries.drain(..).map(|e| (e.token, Some(e)));
-        let mut entries: BTreeMap<Address, Option<Entry>> = old.collect();
+        let mut entries: BTreeMap<Address, Option<AddressRingEntry>> = old.collect();
         entries.extend(self.entries);
         state.ring.entries = entries.into_values().flatten().collect();
 
@@ -157,9 +160,9 @@ impl Changes {
     }
 }
 
-impl Saved {
+impl LastSavedState {
     /// Remembers loaded data as the state of the last save.
-    pub(crate) fn from_persisted(persisted: &Persisted) -> Self {
+    pub(crate) fn from_persisted(persisted: &PersistedIpam) -> Self {
         Self {
             head: Some(head(persisted.peer, &persisted.ring)),
             entries: persisted.ring.entries.clone(),
@@ -176,18 +179,19 @@ impl Saved {
         };
     }
 
-    /// Returns the changes since the last call, `None` if nothing changed. The caller supplies the changed
-    /// address records and delegations, and must save the result.
+    /// Returns the changes since the last call, `None` if nothing changed. The caller supplies the
+    /// changed address records and delegations, and must save the result.
     pub(crate) fn advance(
         &mut self,
         peer: PeerName,
         ring: &Ring,
         (owned, delegations): (Numbered<OwnedRecord>, Numbered<String>),
         voter: Option<Voter>,
-    ) -> Option<Changes> {
+    ) -> Option<IpamChanges> {
         let entries = difference(&self.entries, &ring.entries);
         let voter_changed = voter != self.voter;
-        // Of the head, only changed seeds cause a save: name and range have no meaning without ring entries.
+        // Of the head, only changed seeds cause a save: name and range have no meaning without ring
+        // entries.
         let seeds_changed = self.head.as_ref().is_some_and(|h| h.seeds != ring.seeds);
         let has_records = !entries.is_empty() || !owned.is_empty() || !delegations.is_empty();
         if !(self.replaces_all || seeds_changed || voter_changed || has_records) {
@@ -197,7 +201,7 @@ impl Saved {
         let head = head(peer, ring);
         let new_head =
             (self.replaces_all || self.head.as_ref() != Some(&head)).then(|| head.clone());
-        let changes = Changes {
+        let changes = IpamChanges {
             replaces_all: std::mem::take(&mut self.replaces_all),
             head: new_head,
             entries,
@@ -222,8 +226,8 @@ fn update<T>(records: &mut BTreeMap<u64, T>, changes: Numbered<T>) {
     }
 }
 
-fn head(peer: PeerName, ring: &Ring) -> Head {
-    Head {
+fn head(peer: PeerName, ring: &Ring) -> PersistedHead {
+    PersistedHead {
         peer,
         range: ring.range,
         seeds: ring.seeds.clone(),
@@ -231,7 +235,10 @@ fn head(peer: PeerName, ring: &Ring) -> Head {
 }
 
 /// Returns the entries that differ. Both slices must be sorted by token.
-fn difference(old: &[Entry], new: &[Entry]) -> BTreeMap<Address, Option<Entry>> {
+fn difference(
+    old: &[AddressRingEntry],
+    new: &[AddressRingEntry],
+) -> BTreeMap<Address, Option<AddressRingEntry>> {
     let mut changes = BTreeMap::new();
     let mut old = old.iter().peekable();
     for entry in new {
@@ -259,7 +266,7 @@ mod tests {
         PeerName::from_u64(number).unwrap()
     }
 
-    fn any_state() -> impl Strategy<Value = Persisted> {
+    fn any_state() -> impl Strategy<Value = PersistedIpam> {
         let entries = proptest::collection::btree_map(0..20u32, (1..4u64, 0..3u32), 0..12);
         let owned = proptest::collection::btree_map(0..20u64, 0..3u32, 0..12);
         let seeds = proptest::collection::vec(1..4u64, 0..2);
@@ -267,14 +274,14 @@ mod tests {
             |(entries, owned, seeds, uid)| {
                 let range = Range { start: 0, end: 64 };
                 let seeds = seeds.into_iter().map(name).collect();
-                let mut state = Persisted::new(Head {
+                let mut state = PersistedIpam::new(PersistedHead {
                     peer: name(1),
                     range,
                     seeds,
                 });
                 state.ring.entries = entries
                     .into_iter()
-                    .map(|(token, (peer, version))| Entry {
+                    .map(|(token, (peer, version))| AddressRingEntry {
                         token,
                         peer: name(peer),
                         version,
@@ -303,7 +310,7 @@ mod tests {
         )
     }
 
-    fn owners(old: &Persisted, new: &Persisted) -> BTreeMap<u64, Option<OwnedRecord>> {
+    fn owners(old: &PersistedIpam, new: &PersistedIpam) -> BTreeMap<u64, Option<OwnedRecord>> {
         let numbers = old.owned.keys().chain(new.owned.keys());
         let changed = numbers.filter(|n| old.owned.get(n) != new.owned.get(n));
         changed.map(|n| (*n, new.owned.get(n).cloned())).collect()
@@ -314,9 +321,9 @@ mod tests {
         #[test]
         fn changes_lead_from_one_state_to_the_next(states in proptest::collection::vec(any_state(), 2..6)) {
             let mut disk = None;
-            Changes::all(states[0].clone()).apply(&mut disk);
+            IpamChanges::all(states[0].clone()).apply(&mut disk);
             prop_assert_eq!(disk.as_ref(), Some(&states[0]));
-            let mut saved = Saved::from_persisted(&states[0]);
+            let mut saved = LastSavedState::from_persisted(&states[0]);
             for pair in states.windows(2) {
                 let (old, new) = (&pair[0], &pair[1]);
                 let changes = saved.advance(new.peer, &new.ring, (owners(old, new), BTreeMap::new()), new.voter.clone());

@@ -1,10 +1,10 @@
-//! Limits of the address space that a member gets in a cluster with host keys (control.md 1.21). The donor checks them, as it
-//! cannot know whether the member needs the addresses.
+//! Limits of the address space that a member gets in a cluster with host keys (control.md 1.21).
+//! The donor checks them, as it cannot know whether the member needs the addresses.
 
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range, ipv4};
 use weave_types::name::PeerName;
-use weave_types::network::{Entry, Network};
+use weave_types::network::{Network, NetworkEntry};
 
 use super::allocator::Allocator;
 use super::space::{single, span};
@@ -19,13 +19,15 @@ pub(super) fn covers(outer: Range, inner: Range) -> bool {
     outer.start <= inner.start && inner.end <= outer.end
 }
 
-/// Returns whether `host` has a quota in a named network, which is the case if the network is large or has other users.
-fn has_quota(entry: &Entry, host: PeerName) -> bool {
+/// Returns whether `host` has a quota in a named network, which is the case if the network is large
+/// or has other users.
+fn has_quota(entry: &NetworkEntry, host: PeerName) -> bool {
     entry.network.subnet.prefix_len <= MAX_PREFIX_LEN
         || entry.users.iter().any(|user| user.peer != host)
 }
 
-/// Returns whether the `owned` ranges and a further block are more than a member may have in a subnet.
+/// Returns whether the `owned` ranges and a further block are more than a member may have in a
+/// subnet.
 fn exceeds_quota(owned: &[Range], block: Range, subnet: Cidr) -> bool {
     let all = subnet.range();
     let total: u64 = owned
@@ -40,7 +42,8 @@ fn exceeds_quota(owned: &[Range], block: Range, subnet: Cidr) -> bool {
 }
 
 impl Allocator {
-    /// Returns the subnets of which a member owns at most half: the range, the default subnet, the pool and the named networks.
+    /// Returns the subnets of which a member owns at most half: the range, the default subnet, the
+    /// pool and the named networks.
     fn subnets_with_quota(&self, host: PeerName) -> impl Iterator<Item = Cidr> {
         let default = self.source_of(self.config.default_subnet);
         let pool = self.networks.pool();
@@ -77,8 +80,9 @@ impl Allocator {
         })
     }
 
-    /// Returns whether a host may ask for space in a range. One with a scope chooses its addresses only in its own networks:
-    /// elsewhere it could pick the address that a name or an export of another project leads to.
+    /// Returns whether a host may ask for space in a range. One with a scope chooses its addresses
+    /// only in its own networks: elsewhere it could pick the address that a name or an export of
+    /// another project leads to.
     pub(super) fn may_choose(&self, host: PeerName, range: Range) -> bool {
         let Some(host) = self
             .members()
@@ -105,8 +109,9 @@ impl Allocator {
                 .is_some_and(|pool| range.size() >= 256 && covers(pool.range(), range))
     }
 
-    /// Returns whether this host would be left without a reserve, now that it has taken a block out of its space. That matters
-    /// while no admin can refill it: one member could otherwise keep the containers of all others from starting.
+    /// Returns whether this host would be left without a reserve, now that it has taken a block out
+    /// of its space. That matters while no admin can refill it: one member could otherwise keep the
+    /// containers of all others from starting.
     pub(super) fn needs_reserve(&self, out: &dyn ChannelContext, block: Range) -> bool {
         if !self.has_host_keys()
             || self.is_admin(self.config.name)
@@ -133,7 +138,8 @@ impl Allocator {
         })
     }
 
-    /// Returns whether a host may get a block: within its quota, and in no network outside its scope.
+    /// Returns whether a host may get a block: within its quota, and in no network outside its
+    /// scope.
     pub(super) fn may_receive(&self, host: PeerName, block: Range) -> bool {
         let Some(members) = self.members() else {
             return true;

@@ -1,8 +1,8 @@
-//! Read-only mode, for times in which nothing can be saved: the allocator answers lookups and merges other
-//! peers' IPAM rings, but changes nothing itself.
+//! Read-only mode, for times in which nothing can be saved: the allocator answers lookups and
+//! merges other peers' IPAM rings, but changes nothing itself.
 //!
-//! Unsaved changes are undone, as after a crash; no other peer has seen them. Information from other peers is
-//! still merged and forwarded, because those peers can send it again.
+//! Unsaved changes are undone, as after a crash; no other peer has seen them. Information from
+//! other peers is still merged and forwarded, because those peers can send it again.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -10,19 +10,19 @@ use std::sync::Arc;
 use tracing::info;
 use weave_types::Now;
 
-use super::allocator::{Allocator, Lifecycle, Persisted};
+use super::allocator::{Allocator, AllocatorLifecycle, PersistedIpam};
 
 impl Allocator {
-    /// Restores the last saved state. Drops all requests: the caller must report their failure. Keeps
-    /// volatile knowledge (dead containers, nicknames, clocks).
-    pub fn undo(&mut self, saved: Option<Persisted>) {
+    /// Restores the last saved state. Drops all requests: the caller must report their failure.
+    /// Keeps volatile knowledge (dead containers, nicknames, clocks).
+    pub fn undo(&mut self, saved: Option<PersistedIpam>) {
         info!("changes cannot be saved: restoring the last saved state");
         self.cancel_removals(|_| true);
 
         let is_on_hold = self.lifecycle.is_on_hold;
-        let at_start = Lifecycle {
+        let at_start = AllocatorLifecycle {
             is_on_hold,
-            ..Lifecycle::default()
+            ..AllocatorLifecycle::default()
         };
         let mut undone = Self {
             containers: take(&mut self.containers),
@@ -32,13 +32,13 @@ impl Allocator {
             removals: take(&mut self.removals),
             networks: take(&mut self.networks),
             default_half: self.default_half,
-            lifecycle: Lifecycle {
+            lifecycle: AllocatorLifecycle {
                 read_only: self.lifecycle.read_only,
                 had_ring: self.lifecycle.had_ring,
                 knows_attached: self.lifecycle.knows_attached,
                 has_lease: self.lifecycle.has_lease,
                 is_on_hold,
-                ..Lifecycle::default()
+                ..AllocatorLifecycle::default()
             },
             ..Self::with_lifecycle(self.config.clone(), saved, at_start)
         };
@@ -49,8 +49,8 @@ impl Allocator {
         }
         undone.orphans.lost = take(&mut self.orphans.lost);
 
-        // The undone changes had released the addresses of these containers, and Docker will not repeat the event.
-        // Marking the containers as dead releases the addresses again.
+        // The undone changes had released the addresses of these containers, and Docker will not
+        // repeat the event. Marking the containers as dead releases the addresses again.
         let released = undone
             .owned
             .records()
@@ -81,7 +81,7 @@ mod tests {
 
     use weave_mesh::channel::Channel;
 
-    use super::super::allocator_tests::{Net, cidr, ip, some};
+    use super::super::allocator_tests::{AllocatorNetwork, cidr, ip, some};
     use super::super::mode::InitMode;
     use super::super::sim::peer;
     use super::*;
@@ -89,17 +89,17 @@ mod tests {
     const ALL: &str = "10.2.0.0/24";
 
     /// Saved state of the first peer.
-    struct Disk(Option<Persisted>);
+    struct Disk(Option<PersistedIpam>);
 
     impl Disk {
-        fn save(&mut self, net: &mut Net) {
+        fn save(&mut self, net: &mut AllocatorNetwork) {
             if let Some(changes) = net.allocators[0].take_changes() {
                 changes.apply(&mut self.0);
             }
         }
 
         /// Undoes all unsaved changes and enters read-only mode.
-        fn fails(&self, net: &mut Net) {
+        fn fails(&self, net: &mut AllocatorNetwork) {
             net.allocators[0].undo(self.0.clone());
             net.allocators[0].set_read_only(true);
             assert_eq!(net.allocators[0].take_changes(), None);
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn read_only_mode_refuses_only_changes() {
-        let mut net = Net::new(ALL, 1, &[InitMode::default(), InitMode::default()]);
+        let mut net = AllocatorNetwork::new(ALL, 1, &[InitMode::default(), InitMode::default()]);
         let mut disk = Disk(None);
         for id in ["a", "b", "dead"] {
             net.allocate(0, id, ALL).unwrap();
@@ -140,7 +140,8 @@ mod tests {
         assert_eq!(net.claim(0, "late", "192.168.0.1/24"), refused);
         assert!(net.allocators[0].free("a", ip("10.2.0.1")).is_err());
         assert!(net.allocators[0].free_all("a").is_err());
-        // The other peer requests an address of this peer's space and gets neither the address nor a refusal.
+        // The other peer requests an address of this peer's space and gets neither the address nor
+        // a refusal.
         assert_eq!(net.claim(1, "x", "10.2.0.7/24"), None);
         assert_eq!(net.allocators[0].ring(), &ring);
 
@@ -164,7 +165,7 @@ mod tests {
     fn read_only_mode_merges_and_forwards_rings() {
         let creator = InitMode::Seed(vec![peer(1)]);
         let modes = [InitMode::default(), creator, InitMode::Observer];
-        let mut net = Net::new(ALL, 1, &modes);
+        let mut net = AllocatorNetwork::new(ALL, 1, &modes);
         let disk = Disk(None);
         // An unsaved vote is undone, and no other peer has seen it.
         net.cut_off(0);

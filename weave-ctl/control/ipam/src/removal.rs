@@ -1,11 +1,13 @@
-//! Takeover of a dead peer's address space on request of an administrator: `rmpeer` (control.md 1.13).
+//! Takeover of a dead peer's address space on request of an administrator: `rmpeer` (control.md
+//! 1.13).
 //!
-//! If two peers took over from the same peer, its entries would have two owners with equal versions, which no
-//! merge can resolve. Each takeover is therefore announced first; of two announcements, the one from the peer
-//! with the lower name wins.
+//! If two peers took over from the same peer, its entries would have two owners with equal
+//! versions, which no merge can resolve. Each takeover is therefore announced first; of two
+//! announcements, the one from the peer with the lower name wins.
 //!
 //! # States
-//! A removal is *announced* until the time for objections has passed, and is then carried out or refused.
+//! A removal is *announced* until the time for objections has passed, and is then carried out or
+//! refused.
 //!
 //! # Invariants
 //! - No removal begins in read-only mode, or for a reachable peer unless it is forced.
@@ -19,14 +21,15 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::operations::{IpamError, Reply, RequestId};
+use super::operations::{IpamError, IpamReply, RequestId};
 use super::takeover_channel::TakeoverMessage;
 
 /// Time in which other peers can object to a takeover.
 const OBJECTION_TIME: Duration = Duration::from_secs(1);
 /// Time for which another peer's announcement is valid.
 const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
-/// Time after a takeover in which this peer objects to another one: by then all peers have the new ring.
+/// Time after a takeover in which this peer objects to another one: by then all peers have the new
+/// ring.
 const RECENT_TAKEOVER_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of announcements and takeovers remembered.
 const MAX_REMEMBERED: usize = 64;
@@ -42,17 +45,17 @@ pub enum IfReachable {
 
 /// Current and recent takeovers.
 #[derive(Debug, Default)]
-pub(super) struct Removals {
+pub(super) struct PeerRemovals {
     /// Requested on this host, and waiting for objections.
-    ours: Vec<Removal>,
+    ours: Vec<PendingRemoval>,
     /// Announced by other peers.
-    others: Vec<Announcement>,
+    others: Vec<TakeoverAnnouncement>,
     /// Peers whose ranges this peer has taken over, with the time.
     completed: Vec<(PeerName, Now)>,
 }
 
 #[derive(Debug)]
-struct Removal {
+struct PendingRemoval {
     request: RequestId,
     peer: PeerName,
     /// End of the time for objections.
@@ -61,19 +64,19 @@ struct Removal {
 
 /// Announcement of a takeover by another peer.
 #[derive(Debug)]
-struct Announcement {
+struct TakeoverAnnouncement {
     by: PeerName,
     peer: PeerName,
     received: Now,
 }
 
-impl Removals {
+impl PeerRemovals {
     fn next_deadline(&self) -> Option<Now> {
         self.ours.iter().map(|removal| removal.until).min()
     }
 
     /// Removes and returns this peer's removals that match.
-    fn take(&mut self, matches: impl Fn(&Removal) -> bool) -> Vec<Removal> {
+    fn take(&mut self, matches: impl Fn(&PendingRemoval) -> bool) -> Vec<PendingRemoval> {
         self.ours
             .extract_if(.., |removal| matches(removal))
             .collect()
@@ -96,8 +99,8 @@ impl Removals {
 }
 
 impl Allocator {
-    /// Takes over all ranges of the peer with the given nickname or name. Replies with [`Reply::Removed`]
-    /// after one second, in which other peers can object.
+    /// Takes over all ranges of the peer with the given nickname or name. Replies with
+    /// [`IpamReply::Removed`] after one second, in which other peers can object.
     pub fn remove_peer(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -111,7 +114,7 @@ impl Allocator {
             }
             Ok(Some(peer)) => {
                 let until = out.now() + OBJECTION_TIME;
-                self.removals.ours.push(Removal {
+                self.removals.ours.push(PendingRemoval {
                     request,
                     peer,
                     until,
@@ -123,13 +126,14 @@ impl Allocator {
                     peer = text,
                     "cannot take over: no other peer with that name owns addresses"
                 );
-                self.outbox.reply(request, Reply::Removed(0));
+                self.outbox.reply(request, IpamReply::Removed(0));
             }
             Err(error) => self.outbox.fail(request, error),
         }
     }
 
-    /// Returns the peer to take over from; `None` if `text` names no other peer that owns addresses.
+    /// Returns the peer to take over from; `None` if `text` names no other peer that owns
+    /// addresses.
     fn check_removal(
         &mut self,
         out: &dyn ChannelContext,
@@ -198,7 +202,9 @@ impl Allocator {
         let removals = &mut self.removals;
         removals.forget_old(received);
         if removals.others.len() < MAX_REMEMBERED {
-            removals.others.push(Announcement { by, peer, received });
+            removals
+                .others
+                .push(TakeoverAnnouncement { by, peer, received });
         }
 
         let ours = removals.ours.iter().any(|r| r.peer == peer);
@@ -240,9 +246,9 @@ impl Allocator {
     /// Completes the takeovers to which no peer has objected in time.
     fn finish_removals(&mut self, out: &mut dyn ChannelContext) {
         let now = out.now();
-        for Removal { request, peer, .. } in self.removals.take(|r| r.until <= now) {
+        for PendingRemoval { request, peer, .. } in self.removals.take(|r| r.until <= now) {
             let gained = self.take_over(out, peer);
-            self.outbox.reply(request, Reply::Removed(gained));
+            self.outbox.reply(request, IpamReply::Removed(gained));
             self.outbox.announce(TakeoverMessage::Left { peer });
             self.removals.record_completed(now, peer);
         }

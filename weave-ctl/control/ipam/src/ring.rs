@@ -1,6 +1,9 @@
-//! IPAM ring: the replicated table of which peer owns which part of the allocation range (control.md 1.3, 1.4).
+//! IPAM ring: the replicated table of which peer owns which part of the allocation range
+//! (control.md 1.3, 1.4).
 //!
-//! A `Ring` is a list of `Entry` values, each of which assigns the addresses from its token up to the next token. This module has the queries and the local changes. Merging with another peer's ring is in `merge.rs`.
+//! A `Ring` is a list of `AddressRingEntry` values, each of which assigns the addresses from its
+//! token up to the next token. This module has the queries and the local changes. Merging with
+//! another peer's ring is in `merge.rs`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,16 +19,18 @@ use super::space::span;
 /// Maximum number of entries, so that a ring fits into one mesh message and one gob value.
 pub(crate) const MAX_ENTRIES: usize = 1 << 17;
 
-/// Amount by which a takeover raises the versions of entries, to outrank the single steps of concurrent changes.
+/// Amount by which a takeover raises the versions of entries, to outrank the single steps of
+/// concurrent changes.
 pub(crate) const TAKEOVER_VERSION_STEP: u32 = 100;
 
 /// Assignment of the addresses from `token` up to the next entry's token to `peer`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct AddressRingEntry {
     /// First address.
     pub token: Address,
     pub peer: PeerName,
-    /// Version, raised by the owner with each change; wraps around ([`serial`](weave_mesh::serial)).
+    /// Version, raised by the owner with each change; wraps around
+    /// ([`serial`](weave_mesh::serial)).
     pub version: u32,
     /// Number of free addresses, as reported by the owner.
     pub free: u32,
@@ -42,7 +47,7 @@ pub struct Ring {
     /// Peer that holds this copy.
     pub peer: PeerName,
     /// Entries sorted by token; the last range wraps around to the first token.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<AddressRingEntry>,
     /// Peers among which the range was first divided, sorted.
     pub seeds: Vec<PeerName>,
 }
@@ -141,8 +146,8 @@ impl Ring {
         Ok(())
     }
 
-    /// Returns the number of addresses from `a` up to `b`, wrapping around; the size of the ring if both are
-    /// equal.
+    /// Returns the number of addresses from `a` up to `b`, wrapping around; the size of the ring if
+    /// both are equal.
     pub(super) fn distance(&self, a: Address, b: Address) -> u32 {
         if b > a {
             b - a
@@ -178,7 +183,7 @@ impl Ring {
     }
 
     /// Returns the range of each entry, ascending; a range that wraps around is split in two.
-    pub(crate) fn ranges(&self) -> impl Iterator<Item = (Range, &Entry)> {
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (Range, &AddressRingEntry)> {
         let ends = self.entries.first().zip(self.entries.last());
         let wrapped = ends.map(|(first, last)| (span(self.range.start, first.token), last));
         let wrapped = wrapped.filter(|(low, _)| low.start < low.end);
@@ -194,8 +199,9 @@ impl Ring {
         wrapped.into_iter().chain(rest)
     }
 
-    /// Returns the parts of `range` that each entry covers, ascending. `range` must lie within the ring.
-    pub fn within(&self, range: Range) -> impl Iterator<Item = (Range, &Entry)> {
+    /// Returns the parts of `range` that each entry covers, ascending. `range` must lie within the
+    /// ring.
+    pub fn within(&self, range: Range) -> impl Iterator<Item = (Range, &AddressRingEntry)> {
         let first = self
             .index_covering(range.start)
             .and_then(|index| self.entries.get(index));
@@ -230,7 +236,7 @@ impl Ring {
     }
 
     /// Returns each entry with its addresses, without those that wrap around.
-    pub(super) fn spans(&self) -> impl Iterator<Item = (Range, &Entry)> {
+    pub(super) fn spans(&self) -> impl Iterator<Item = (Range, &AddressRingEntry)> {
         self.ranges()
             .filter(|(range, entry)| range.start == entry.token)
     }
@@ -261,13 +267,13 @@ impl Ring {
     }
 
     /// Returns the entry that covers `addr`; `None` if the ring is empty.
-    pub(super) fn covering(&self, addr: Address) -> Option<&Entry> {
+    pub(super) fn covering(&self, addr: Address) -> Option<&AddressRingEntry> {
         self.entries.get(self.index_covering(addr)?)
     }
 
     /// Returns the entry that starts at `token`.
     #[must_use]
-    pub(crate) fn entry(&self, token: Address) -> Option<&Entry> {
+    pub(crate) fn entry(&self, token: Address) -> Option<&AddressRingEntry> {
         let found = self.entries.binary_search_by_key(&token, |e| e.token);
         self.entries.get(found.ok()?)
     }
@@ -280,8 +286,9 @@ impl Ring {
             .or_else(|| self.entries.len().checked_sub(1))
     }
 
-    /// Returns the other peers with free space in `range`, in random order weighted by the amount of free
-    /// space. An entry's count also covers its addresses outside `range`, so it is an upper bound.
+    /// Returns the other peers with free space in `range`, in random order weighted by the amount
+    /// of free space. An entry's count also covers its addresses outside `range`, so it is an upper
+    /// bound.
     pub(crate) fn peers_with_space(&self, range: Range, rng: &mut impl Rng) -> Vec<PeerName> {
         let mut free: BTreeMap<PeerName, u64> = BTreeMap::new();
         for (index, entry) in self.entries.iter().enumerate() {
@@ -391,7 +398,8 @@ impl Ring {
 
     fn insert(&mut self, token: Address, peer: PeerName, free: u32) {
         let at = self.entries.partition_point(|e| e.token < token);
-        self.entries.insert(at, Entry::new(token, peer, 0, free));
+        self.entries
+            .insert(at, AddressRingEntry::new(token, peer, 0, free));
     }
 
     /// Assigns all ranges of `from` to `to` and returns them. Used for takeovers.
@@ -404,8 +412,8 @@ impl Ring {
         moved
     }
 
-    /// Updates the free counts of this peer's entries, and raises the versions of those that change. Returns whether
-    /// any changed.
+    /// Updates the free counts of this peer's entries, and raises the versions of those that
+    /// change. Returns whether any changed.
     pub(crate) fn report_free(&mut self, mut count: impl FnMut(Range) -> u32) -> bool {
         let mut changed = false;
         for index in 0..self.entries.len() {
@@ -429,7 +437,7 @@ impl Ring {
     }
 }
 
-impl Entry {
+impl AddressRingEntry {
     /// Returns an entry as Weave Net has them, without a lessor.
     #[must_use]
     pub fn new(token: Address, peer: PeerName, version: u32, free: u32) -> Self {

@@ -8,8 +8,8 @@ use weave_types::address::{Address, Cidr, Range};
 use weave_types::name::PeerName;
 
 use super::merge::MergePolicy;
-use super::ring::{Entry, Ring, RingError};
-use super::space::Space;
+use super::ring::{AddressRingEntry, Ring, RingError};
+use super::space::AddressSpace;
 
 fn peer(number: u64) -> PeerName {
     PeerName::from_u64(number).unwrap()
@@ -19,27 +19,29 @@ fn ip(text: &str) -> Address {
     text.parse::<std::net::Ipv4Addr>().unwrap().into()
 }
 
-/// Returns a ring entry: first address of the range, number of its owner, version, number of free addresses.
-fn entry(token: Address, owner: u64, version: u32, free: u32) -> Entry {
-    Entry::new(token, peer(owner), version, free)
+/// Returns a ring entry: first address of the range, number of its owner, version, number of free
+/// addresses.
+fn entry(token: Address, owner: u64, version: u32, free: u32) -> AddressRingEntry {
+    AddressRingEntry::new(token, peer(owner), version, free)
 }
 
 /// Returns the ring over 0..100 held by the peer `holder`.
-fn ring(holder: u64, entries: &[Entry]) -> Ring {
+fn ring(holder: u64, entries: &[AddressRingEntry]) -> Ring {
     let mut ring = Ring::new(Range { start: 0, end: 100 }, peer(holder));
     ring.entries = entries.to_vec();
     ring
 }
 
 fn tokens(ring: &Ring) -> Vec<(String, u64)> {
-    let text = |e: &Entry| std::net::Ipv4Addr::from(e.token).to_string();
+    let text = |e: &AddressRingEntry| std::net::Ipv4Addr::from(e.token).to_string();
     ring.entries
         .iter()
         .map(|e| (text(e), e.peer.as_u64()))
         .collect()
 }
 
-/// Returns a ring that is divided among `count` seeds, which were given in reverse order and with a duplicate.
+/// Returns a ring that is divided among `count` seeds, which were given in reverse order and with a
+/// duplicate.
 fn divided(count: u64) -> Ring {
     let allocation_range = "10.32.0.0/12".parse::<Cidr>().unwrap().range();
     let mut ring = Ring::new(allocation_range, peer(1));
@@ -239,7 +241,7 @@ fn peers_with_more_space_are_asked_first() {
 
 #[test]
 fn invariants() {
-    let text = |entries: &[Entry]| ring(1, entries).check().unwrap_err().to_string();
+    let text = |entries: &[AddressRingEntry]| ring(1, entries).check().unwrap_err().to_string();
     assert_eq!(
         text(&[entry(5, 1, 0, 0), entry(3, 1, 0, 0)]),
         "Ring not sorted"
@@ -263,7 +265,8 @@ fn invariants() {
     );
 }
 
-/// Merges while all or none of the addresses are in use. Returns whether the ring changed, or the error text.
+/// Merges while all or none of the addresses are in use. Returns whether the ring changed, or the
+/// error text.
 fn merge(ours: &mut Ring, theirs: &Ring, in_use: bool) -> Result<bool, String> {
     ours.merge(theirs, |_| in_use).map_err(|e| e.to_string())
 }
@@ -271,7 +274,7 @@ fn merge(ours: &mut Ring, theirs: &Ring, in_use: bool) -> Result<bool, String> {
 #[test]
 fn merge_errors() {
     let base = ring(1, &[entry(0, 1, 2, 50), entry(50, 2, 0, 50)]);
-    let check = |theirs: &[Entry], text: &str| {
+    let check = |theirs: &[AddressRingEntry], text: &str| {
         let mut ours = base.clone();
         assert_eq!(
             merge(&mut ours, &ring(2, theirs), true),
@@ -297,7 +300,8 @@ fn merge_errors() {
         ),
     );
 
-    // Weave Net refuses a new owner for a range in use, which `refused_by` predicts. Our merge accepts it.
+    // Weave Net refuses a new owner for a range in use, which `refused_by` predicts. Our merge
+    // accepts it.
     let theirs = ring(2, &[entry(0, 3, 9, 50), entry(50, 2, 0, 50)]);
     let text = "Received update for IP range I own at 0.0.0.0 v2: incoming message says owner ";
     let unused = base.clone();
@@ -324,7 +328,8 @@ fn merge_errors() {
     );
     assert_eq!(merge(&mut last_is_ours, &theirs, false), Err(text));
 
-    // A new token splits a range whose owner has not received the token yet. Weave Net refuses that ring.
+    // A new token splits a range whose owner has not received the token yet. Weave Net refuses that
+    // ring.
     let mut ours = ring(1, &[entry(0, 2, 3, 60)]);
     let theirs = ring(2, &[entry(0, 2, 2, 50), entry(50, 3, 0, 50)]);
     let text = "Merge of incoming data causes: Entry 0.0.0.0-0.0.0.50 reporting too much free space: 60 > 50";
@@ -361,7 +366,12 @@ fn merge_compares_seeds_before_ranges() {
 }
 
 /// Entries of this peer, received entries, expected result, and whether it counts as a change.
-type Decision<'a> = (&'a [Entry], &'a [Entry], &'a [Entry], bool);
+type Decision<'a> = (
+    &'a [AddressRingEntry],
+    &'a [AddressRingEntry],
+    &'a [AddressRingEntry],
+    bool,
+);
 
 #[test]
 fn merge_decisions() {
@@ -441,7 +451,7 @@ fn merge_decisions() {
 }
 
 #[derive(Debug, Clone)]
-enum Step {
+enum RingOperation {
     Merge {
         at: usize,
         from: usize,
@@ -460,7 +470,7 @@ enum Step {
     },
 }
 
-fn any_step() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = RingOperation> {
     let who = || 0..4usize;
     let range = || {
         (0..250u32, 1..256u32).prop_map(|(start, n)| Range {
@@ -469,28 +479,28 @@ fn any_step() -> impl Strategy<Value = Step> {
         })
     };
     prop_oneof![
-        4 => (who(), who()).prop_map(|(at, from)| Step::Merge { at, from }),
-        2 => (who(), who(), range()).prop_map(|(from, to, range)| Step::Donate { from, to, range }),
-        2 => (who(), range()).prop_map(|(at, range)| Step::Allocate { at, range }),
-        1 => who().prop_map(|at| Step::Restart { at }),
+        4 => (who(), who()).prop_map(|(at, from)| RingOperation::Merge { at, from }),
+        2 => (who(), who(), range()).prop_map(|(from, to, range)| RingOperation::Donate { from, to, range }),
+        2 => (who(), range()).prop_map(|(at, range)| RingOperation::Allocate { at, range }),
+        1 => who().prop_map(|at| RingOperation::Restart { at }),
     ]
 }
 
 proptest! {
-    /// For any sequence of operations and merges: no merge fails, no address has two owners, and all rings
-    /// are equal once every peer has received every change.
+    /// For any sequence of operations and merges: no merge fails, no address has two owners, and
+    /// all rings are equal once every peer has received every change.
     #[test]
     fn merges_converge(steps in proptest::collection::vec(any_step(), 1..80)) {
         let allocation_range = Range { start: 0, end: 256 };
-        let mut peers: Vec<(Ring, Space)> = (1..=4).map(|n| {
+        let mut peers: Vec<(Ring, AddressSpace)> = (1..=4).map(|n| {
             let mut ring = Ring::new(allocation_range, peer(n));
             ring.divide((1..=4).map(peer).collect());
-            let mut space = Space::default();
+            let mut space = AddressSpace::default();
             space.extend(&ring.owned_ranges(ring.peer));
             (ring, space)
         }).collect();
 
-        let merge = |peers: &mut [(Ring, Space)], at: usize, from: usize| {
+        let merge = |peers: &mut [(Ring, AddressSpace)], at: usize, from: usize| {
             let theirs = peers[from].0.clone();
             let (ring, space) = &mut peers[at];
             let changed = ring.merge(&theirs, |r| space.count_free(r) != r.size())?;
@@ -500,17 +510,17 @@ proptest! {
 
         for step in steps {
             match step {
-                Step::Merge { at, from } => { merge(&mut peers, at, from)?; }
-                Step::Donate { from, to, range } if from != to => {
+                RingOperation::Merge { at, from } => { merge(&mut peers, at, from)?; }
+                RingOperation::Donate { from, to, range } if from != to => {
                     let to = peers[to].0.peer;
                     let (ring, space) = &mut peers[from];
                     if let Some(given) = space.donate(range) {
                         ring.grant(given, to);
                     }
                 }
-                Step::Donate { .. } => {}
-                Step::Allocate { at, range } => { peers[at].1.allocate(range); }
-                Step::Restart { at } => {
+                RingOperation::Donate { .. } => {}
+                RingOperation::Allocate { at, range } => { peers[at].1.allocate(range); }
+                RingOperation::Restart { at } => {
                     // Free addresses are derived from the ring again.
                     let (ring, space) = &mut peers[at];
                     space.extend(&ring.owned_ranges(ring.peer));
@@ -538,7 +548,8 @@ proptest! {
     }
 }
 
-/// The host was restored from a backup, and had given a part of its second range away after that backup.
+/// The host was restored from a backup, and had given a part of its second range away after that
+/// backup.
 #[test]
 fn a_later_version_of_an_own_entry_changes_the_ring_and_may_bring_a_split() {
     let before = ring(1, &[entry(0, 1, 3, 50), entry(50, 1, 3, 50)]);

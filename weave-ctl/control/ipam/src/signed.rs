@@ -1,31 +1,35 @@
-//! The ring of a cluster with host keys (control.md 1.20). It is not gossiped: each host derives it from signed delegations, so
-//! that space changes hands only with the signature of its owner or of an admin.
+//! The ring of a cluster with host keys (control.md 1.20). It is not gossiped: each host derives it
+//! from signed delegations, so that space changes hands only with the signature of its owner or of
+//! an admin.
 //!
 //! # Invariants
-//! - Where the delegations name an owner, the ring has that owner. Elsewhere it stays as it was, until an admin signs that.
-//! - The ring covers the allocation range until all other unicast addresses have an owner too. No entry crosses the ends of
-//!   the allocation range.
-//! - An admin confirms what members have signed, which ends their chains and settles delegations that contradict each other.
+//! - Where the delegations name an owner, the ring has that owner. Elsewhere it stays as it was,
+//!   until an admin signs that.
+//! - The ring covers the allocation range until all other unicast addresses have an owner too. No
+//!   entry crosses the ends of the allocation range.
+//! - An admin confirms what members have signed, which ends their chains and settles delegations
+//!   that contradict each other.
 
 use std::sync::Arc;
 
 use tracing::info;
 use weave_membership::members::Members;
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::signing::Keys as _;
+use weave_mesh::signing::MemberKeys as _;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 use weave_types::network::UNICAST;
 
 use super::allocator::Allocator;
-use super::conflicts::Kind;
+use super::conflicts::RingConflictKind;
 use super::delegations::{Assignment, Delegations};
-use super::message::Unicast;
+use super::message::IpamUnicast;
 use super::quota::covers;
-use super::ring::{Entry, Ring, RingError, TAKEOVER_VERSION_STEP};
+use super::ring::{AddressRingEntry, Ring, RingError, TAKEOVER_VERSION_STEP};
 use super::space::span;
 
-/// Number of an admin's delegations from which it replaces them by one. A revocation of the admin has to list them all.
+/// Number of an admin's delegations from which it replaces them by one. A revocation of the admin
+/// has to list them all.
 const MAX_DELEGATIONS: usize = 64;
 
 impl Allocator {
@@ -59,8 +63,8 @@ impl Allocator {
         !self.has_host_keys() || self.is_admin(self.config.name)
     }
 
-    /// Sets the members of a cluster in which only host keys count. Returns whether neighbours may have delegations that this
-    /// host lacks now.
+    /// Sets the members of a cluster in which only host keys count. Returns whether neighbours may
+    /// have delegations that this host lacks now.
     pub fn set_members(&mut self, out: &mut dyn ChannelContext, members: Arc<Members>) -> bool {
         let is_incomplete = self.use_delegations(members);
         self.follow_delegations(out);
@@ -68,7 +72,8 @@ impl Allocator {
         is_incomplete
     }
 
-    /// Ends any vote, and makes the delegations the only source of the ring. Returns the same as [`Self::set_members`].
+    /// Ends any vote, and makes the delegations the only source of the ring. Returns the same as
+    /// [`Self::set_members`].
     pub(super) fn use_delegations(&mut self, members: Arc<Members>) -> bool {
         self.bootstrap.paxos = None;
         self.delegations.set_members(members)
@@ -91,7 +96,7 @@ impl Allocator {
                 out,
                 &Ring::new(range, neighbour),
                 &RingError::DifferentRange,
-                Kind::Range,
+                RingConflictKind::Range,
             );
         }
 
@@ -114,7 +119,8 @@ impl Allocator {
             })
     }
 
-    /// Returns the addresses below the allocation range, the range itself, and the unicast addresses above it.
+    /// Returns the addresses below the allocation range, the range itself, and the unicast
+    /// addresses above it.
     fn sections(&self) -> [Range; 3] {
         let inside = self.config.allocation_range.range();
         [
@@ -124,7 +130,8 @@ impl Allocator {
         ]
     }
 
-    /// Returns the addresses outside the allocation range to which neither a delegation nor the ring gives an owner.
+    /// Returns the addresses outside the allocation range to which neither a delegation nor the
+    /// ring gives an owner.
     fn unowned(&self) -> impl Iterator<Item = Range> {
         let [below, _, above] = self.sections();
         let beyond = [below, above]
@@ -133,7 +140,8 @@ impl Allocator {
         beyond.flat_map(|section| self.delegations.table().gaps(section))
     }
 
-    /// Replaces the ring by the one that follows from the delegations. Returns whether an owner has changed.
+    /// Replaces the ring by the one that follows from the delegations. Returns whether an owner has
+    /// changed.
     pub(super) fn derive_ring(&mut self) -> bool {
         let table = self.delegations.table();
         if table.parts().next().is_none()
@@ -192,8 +200,9 @@ impl Allocator {
         is_changed
     }
 
-    /// Returns the ring entry for an assignment, with the free count that follows from its owner's reported usage.
-    fn entry_for(&self, assignment: &Assignment) -> Entry {
+    /// Returns the ring entry for an assignment, with the free count that follows from its owner's
+    /// reported usage.
+    fn entry_for(&self, assignment: &Assignment) -> AddressRingEntry {
         let Assignment {
             range,
             owner,
@@ -207,13 +216,14 @@ impl Allocator {
             .filter(|(start, _)| range.contains(*start))
             .fold(range.size(), |free, (_, count)| free.saturating_sub(*count));
 
-        Entry {
+        AddressRingEntry {
             lessor,
-            ..Entry::new(range.start, owner, version as u32, free)
+            ..AddressRingEntry::new(range.start, owner, version as u32, free)
         }
     }
 
-    /// Signs ranges of `from` over to `to`, and sends that host the delegation. Returns whether it counts.
+    /// Signs ranges of `from` over to `to`, and sends that host the delegation. Returns whether it
+    /// counts.
     pub(super) fn delegate(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -221,7 +231,8 @@ impl Allocator {
         from: PeerName,
         to: PeerName,
     ) -> bool {
-        // A takeover also outranks whatever the former owner has done to its ranges while it was cut off.
+        // A takeover also outranks whatever the former owner has done to its ranges while it was
+        // cut off.
         let step = if from == self.config.name {
             1
         } else {
@@ -247,13 +258,14 @@ impl Allocator {
         self.derive_ring();
         if to != self.config.name {
             // Best effort: gossip delivers it too.
-            let _ = self.send(out, to, &Unicast::Delegation(line.into()));
+            let _ = self.send(out, to, &IpamUnicast::Delegation(line.into()));
         }
         true
     }
 
-    /// Returns whether this host signs for addresses that have no delegation. Two admins that both did so could contradict each
-    /// other, and one that has not heard from its neighbours may only lack the delegations.
+    /// Returns whether this host signs for addresses that have no delegation. Two admins that both
+    /// did so could contradict each other, and one that has not heard from its neighbours may only
+    /// lack the delegations.
     pub(super) fn is_first_signer(&self, out: &dyn ChannelContext) -> bool {
         let admins: Vec<_> = self
             .members()
@@ -376,8 +388,8 @@ impl Allocator {
             .map(|part| part.assignment)
             .collect();
 
-        // Addresses that have never changed hands keep version 0. If this host runs from an old backup, a higher one would undo
-        // the delegations that it has forgotten.
+        // Addresses that have never changed hands keep version 0. If this host runs from an old
+        // backup, a higher one would undo the delegations that it has forgotten.
         all.dedup_by(|next, last| {
             let is_ours = last.owner == self.config.name && next.owner == self.config.name;
             let has_changed_hands = last.version > 0 && next.version > 0;

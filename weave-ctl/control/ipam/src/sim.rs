@@ -1,6 +1,9 @@
-//! Simulation of many peers' IP address allocators on an unreliable network, with crashes between any two steps.
+//! Simulation of many peers' IP address allocators on an unreliable network, with crashes between
+//! any two steps.
 //!
-//! Each peer has an allocator and a simulated disk. The simulation delivers, drops and duplicates their messages at random, and checks that no address is given to two containers and that all rings become equal.
+//! Each peer has an allocator and a simulated disk. The simulation delivers, drops and duplicates
+//! their messages at random, and checks that no address is given to two containers and that all
+//! rings become equal.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -9,16 +12,16 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use weave_mesh::channel::{
-    Channel, ChannelContext, GossipData, Membership, Neighbour, Rejected, UnicastError,
+    Channel, ChannelContext, GossipData, Neighbour, ReachablePeers, RejectedMessage, UnicastError,
 };
 use weave_types::Now;
 use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
 
-use super::allocator::{Allocator, Changes, Config, Persisted};
-use super::blocks::Needs;
+use super::allocator::{Allocator, Config, IpamChanges, PersistedIpam};
+use super::blocks::SpaceNeeds;
 use super::mode::InitMode;
-use super::operations::{ClaimOptions, IpamError, Reply, RequestId};
+use super::operations::{ClaimOptions, IpamError, IpamReply, RequestId};
 use super::takeover_channel::TakeoverMessage;
 use crate::OwnerKind;
 
@@ -30,7 +33,7 @@ pub(super) fn peer(index: usize) -> PeerName {
 
 /// Message of a step; sent only after the step's changes have been saved.
 #[derive(Debug)]
-pub(super) enum Sent {
+pub(super) enum SentMessage {
     Unicast(PeerName, Vec<u8>),
     Broadcast,
 }
@@ -43,7 +46,7 @@ pub(super) struct FakeContext {
     /// Whether the allocator takes all other peers for Weave Net.
     pub(crate) is_weave_net: bool,
     pub(crate) neighbour: Option<Neighbour>,
-    pub(crate) sent: Vec<Sent>,
+    pub(crate) sent: Vec<SentMessage>,
 }
 
 impl ChannelContext for FakeContext {
@@ -65,10 +68,10 @@ impl ChannelContext for FakeContext {
     fn active_targets(&self) -> usize {
         self.targets
     }
-    fn membership(&self) -> Membership {
-        Membership {
+    fn membership(&self) -> ReachablePeers {
+        ReachablePeers {
             peers: self.known.clone(),
-            ..Membership::default()
+            ..ReachablePeers::default()
         }
     }
     fn neighbour(&self) -> Option<Neighbour> {
@@ -78,17 +81,17 @@ impl ChannelContext for FakeContext {
         if !self.known.contains(&to) {
             return Err(UnicastError::NoRoute(to));
         }
-        self.sent.push(Sent::Unicast(to, payload));
+        self.sent.push(SentMessage::Unicast(to, payload));
         Ok(())
     }
     fn broadcast(&mut self, _: GossipData) {
-        self.sent.push(Sent::Broadcast);
+        self.sent.push(SentMessage::Broadcast);
     }
     fn gossip(&mut self, _: GossipData) {}
 }
 
 #[derive(Debug, Clone)]
-enum Kind {
+enum DeliveryKind {
     Unicast,
     Broadcast,
     Gossip,
@@ -96,15 +99,15 @@ enum Kind {
 }
 
 #[derive(Debug, Clone)]
-struct Message {
+struct InFlightMessage {
     from: usize,
     to: usize,
-    kind: Kind,
+    kind: DeliveryKind,
     payload: Vec<u8>,
 }
 
 #[derive(Debug, Clone)]
-enum Request {
+enum ClientRequest {
     Allocate(String),
     Claim(String, Address),
 }
@@ -116,16 +119,16 @@ enum NodeState {
     Removed,
 }
 
-struct Node {
+struct SimulatedHost {
     config: Config,
     allocator: Option<Allocator>,
-    disk: Option<Persisted>,
+    disk: Option<PersistedIpam>,
     /// Changes that could not be saved because the disk is full.
-    unsaved: Vec<Changes>,
+    unsaved: Vec<IpamChanges>,
     state: NodeState,
     /// Network partition; only nodes in the same partition reach each other.
     group: u8,
-    requests: HashMap<RequestId, Request>,
+    requests: HashMap<RequestId, ClientRequest>,
 }
 
 /// Initialisation mode of the simulated peers.
@@ -146,26 +149,27 @@ impl InitKind {
 }
 
 /// Simulated network with all peers.
-struct World {
+struct IpamSimulation {
     seed: u64,
     rng: SmallRng,
     now: Now,
-    nodes: Vec<Node>,
-    in_flight: Vec<Message>,
+    nodes: Vec<SimulatedHost>,
+    in_flight: Vec<InFlightMessage>,
     /// Node index and container ID that hold each address, as the clients see it.
     users: HashMap<Address, (usize, String)>,
     allocation_range: Cidr,
     next_request: RequestId,
     /// Whether messages are lost, reordered and duplicated, and peers crash.
     chaos: bool,
-    /// Probability of a crash before, and again after, the changes of a step are saved; also of a full disk.
+    /// Probability of a crash before, and again after, the changes of a step are saved; also of a
+    /// full disk.
     crash: f64,
     /// Probability that new partitions are drawn when `random_event` picks that case.
     split: f64,
     replies_received: usize,
 }
 
-impl World {
+impl IpamSimulation {
     fn new(seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let count = rng.random_range(2..=if seed.is_multiple_of(10) { 20 } else { 6 });
@@ -201,7 +205,7 @@ impl World {
                 mode,
                 seed,
             };
-            Node {
+            SimulatedHost {
                 config,
                 allocator: None,
                 disk: None,
@@ -247,7 +251,7 @@ impl World {
         };
         // The state passes through its serialised form, as in a real store.
         let disk = serde_json::to_vec(&node.disk).unwrap();
-        let persisted: Option<Persisted> = serde_json::from_slice(&disk).unwrap();
+        let persisted: Option<PersistedIpam> = serde_json::from_slice(&disk).unwrap();
         assert_eq!(persisted, node.disk);
 
         node.allocator = Some(Allocator::new(config, persisted));
@@ -286,7 +290,7 @@ impl World {
     fn step(
         &mut self,
         n: usize,
-        run: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> Result<(), Rejected>,
+        run: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> Result<(), RejectedMessage>,
     ) {
         let mut out = FakeContext {
             now: self.now,
@@ -337,10 +341,10 @@ impl World {
                 Some(to) => vec![to.as_u64() as usize - 1],
             };
             for to in to {
-                self.send(Message {
+                self.send(InFlightMessage {
                     from: n,
                     to,
-                    kind: Kind::TakeoverMessage(message.clone()),
+                    kind: DeliveryKind::TakeoverMessage(message.clone()),
                     payload: Vec::new(),
                 });
             }
@@ -348,24 +352,25 @@ impl World {
 
         for sent in out.sent {
             match sent {
-                Sent::Unicast(to, payload) => {
+                SentMessage::Unicast(to, payload) => {
                     let to = to.as_u64() as usize - 1;
-                    self.send(Message {
+                    self.send(InFlightMessage {
                         from: n,
                         to,
-                        kind: Kind::Unicast,
+                        kind: DeliveryKind::Unicast,
                         payload,
                     });
                 }
-                Sent::Broadcast => self.send_state(n, Kind::Broadcast),
+                SentMessage::Broadcast => self.send_state(n, DeliveryKind::Broadcast),
             }
         }
     }
 
-    /// Saves the changes. Returns false if the disk has just become full: then the step must have no output.
-    fn save(&mut self, n: usize, changes: Changes) -> bool {
+    /// Saves the changes. Returns false if the disk has just become full: then the step must have
+    /// no output.
+    fn save(&mut self, n: usize, changes: IpamChanges) -> bool {
         let full = self.chaos && self.rng.random_bool(self.crash);
-        let Node {
+        let SimulatedHost {
             allocator: Some(allocator),
             disk,
             unsaved,
@@ -402,7 +407,7 @@ impl World {
         }
     }
 
-    fn send_state(&mut self, n: usize, kind: Kind) {
+    fn send_state(&mut self, n: usize, kind: DeliveryKind) {
         let others: Vec<usize> = self.reachable(n).into_iter().filter(|o| *o != n).collect();
         let Some(allocator) = self.nodes[n].allocator.as_mut() else {
             return;
@@ -411,7 +416,7 @@ impl World {
         let data = allocator.full_state(&mut FakeContext::default()).unwrap();
         let payload = allocator.encode(UNIX, &data);
         for to in others {
-            self.send(Message {
+            self.send(InFlightMessage {
                 from: n,
                 to,
                 kind: kind.clone(),
@@ -420,7 +425,7 @@ impl World {
         }
     }
 
-    fn send(&mut self, in_flight: Message) {
+    fn send(&mut self, in_flight: InFlightMessage) {
         if self.chaos && self.rng.random_bool(0.1) {
             return;
         }
@@ -441,7 +446,7 @@ impl World {
         } else {
             self.in_flight.remove(index)
         };
-        let Message {
+        let InFlightMessage {
             from,
             to,
             kind,
@@ -454,27 +459,27 @@ impl World {
         }
 
         self.step(to, |allocator, out| match kind {
-            Kind::Unicast => allocator.on_unicast(out, peer(from), &payload),
-            Kind::Broadcast => allocator
+            DeliveryKind::Unicast => allocator.on_unicast(out, peer(from), &payload),
+            DeliveryKind::Broadcast => allocator
                 .on_broadcast(out, peer(from), &payload)
                 .map(|_| ()),
-            Kind::Gossip => allocator.on_gossip(out, &payload).map(|_| ()),
-            Kind::TakeoverMessage(message) => {
+            DeliveryKind::Gossip => allocator.on_gossip(out, &payload).map(|_| ()),
+            DeliveryKind::TakeoverMessage(message) => {
                 allocator.on_takeover_message(out, peer(from), message);
                 Ok(())
             }
         });
     }
 
-    fn on_reply(&mut self, n: usize, request: RequestId, reply: Reply) {
+    fn on_reply(&mut self, n: usize, request: RequestId, reply: IpamReply) {
         let kind = self.nodes[n].requests.remove(&request).unwrap();
         self.replies_received += 1;
 
         let (id, addr) = match (kind, reply) {
-            (Request::Allocate(id), Reply::Allocated(cidr)) => (id, cidr.addr),
-            (Request::Claim(id, addr), Reply::Done) => (id, addr),
-            (Request::Claim(..), Reply::Failed(_))
-            | (_, Reply::Cancelled | Reply::Failed(IpamError::NotSaved)) => return,
+            (ClientRequest::Allocate(id), IpamReply::Allocated(cidr)) => (id, cidr.addr),
+            (ClientRequest::Claim(id, addr), IpamReply::Done) => (id, addr),
+            (ClientRequest::Claim(..), IpamReply::Failed(_))
+            | (_, IpamReply::Cancelled | IpamReply::Failed(IpamError::NotSaved)) => return,
             other => panic!("seed {}: {other:?}", self.seed),
         };
 
@@ -513,13 +518,13 @@ impl World {
         }
     }
 
-    fn request(&mut self, n: usize, kind: Request) {
+    fn request(&mut self, n: usize, kind: ClientRequest) {
         if self.nodes[n].state == NodeState::Up && self.nodes[n].requests.len() < 4 {
             self.request_without_limit(n, kind);
         }
     }
 
-    fn request_without_limit(&mut self, n: usize, kind: Request) {
+    fn request_without_limit(&mut self, n: usize, kind: ClientRequest) {
         self.next_request += 1;
         let request = self.next_request;
         let allocation_range = self.allocation_range;
@@ -527,10 +532,10 @@ impl World {
 
         self.step(n, |allocator, out| {
             match kind {
-                Request::Allocate(id) => {
+                ClientRequest::Allocate(id) => {
                     allocator.allocate(out, request, &id, allocation_range, OwnerKind::Container)
                 }
-                Request::Claim(id, addr) => {
+                ClientRequest::Claim(id, addr) => {
                     let cidr = Cidr {
                         addr,
                         ..allocation_range
@@ -554,7 +559,7 @@ impl World {
         self.retry_disk(n);
         self.step(n, |allocator, out| {
             allocator.tick(out);
-            allocator.balance(out, &Needs::default());
+            allocator.balance(out, &SpaceNeeds::default());
             Ok(())
         });
     }
@@ -565,15 +570,15 @@ impl World {
         let id = format!("c{n}.{}", self.rng.random_range(0..12));
 
         match self.rng.random_range(0..100) {
-            0..6 => self.request(n, Request::Allocate(id)),
+            0..6 => self.request(n, ClientRequest::Allocate(id)),
             6..8 => {
                 let range = self.allocation_range.host_range();
                 let addr = self.rng.random_range(range.start..range.end);
-                self.request(n, Request::Claim(id, addr));
+                self.request(n, ClientRequest::Claim(id, addr));
             }
             8..11 => self.free(n, &id),
             11..15 => self.tick(n),
-            15..17 => self.send_state(n, Kind::Gossip),
+            15..17 => self.send_state(n, DeliveryKind::Gossip),
             17 if self.rng.random_bool(0.2) => self.stop_if_up(n),
             18..22 => self.start(n),
             22 if self.rng.random_bool(self.split) => {
@@ -609,7 +614,7 @@ impl World {
             self.now += Duration::from_secs(5);
             for n in self.up() {
                 self.tick(n);
-                self.send_state(n, Kind::Gossip);
+                self.send_state(n, DeliveryKind::Gossip);
             }
 
             while !self.in_flight.is_empty() {
@@ -669,7 +674,8 @@ impl World {
         }
     }
 
-    /// Removes one peer for good, with or without a handover. Another peer takes over the remaining ranges.
+    /// Removes one peer for good, with or without a handover. Another peer takes over the remaining
+    /// ranges.
     fn remove_one_peer(&mut self) {
         let up = self.up();
         if up.len() < 3
@@ -714,7 +720,7 @@ impl World {
 }
 
 fn run(seed: u64) -> usize {
-    let mut world = World::new(seed);
+    let mut world = IpamSimulation::new(seed);
     for round in 0..3 {
         world.chaos = true;
         for _ in 0..700 {
@@ -731,7 +737,7 @@ fn run(seed: u64) -> usize {
 
         // Each peer can allocate an address.
         for n in world.up() {
-            world.request(n, Request::Allocate(format!("last{round}")));
+            world.request(n, ClientRequest::Allocate(format!("last{round}")));
         }
         world.converge("one address for each");
         for n in world.up() {
@@ -761,7 +767,7 @@ fn no_address_is_allocated_twice_and_all_requests_are_served() {
 fn crashes_lead_to_a_single_ring() {
     for seed in 0..400 {
         let count = 3 + (seed % 3) as usize;
-        let mut world = World::build(seed, count, InitKind::Count, "10.2.0.0/24");
+        let mut world = IpamSimulation::build(seed, count, InitKind::Count, "10.2.0.0/24");
         world.crash = 0.05;
         world.split = 1.0;
         for _ in 0..200 {
@@ -771,16 +777,16 @@ fn crashes_lead_to_a_single_ring() {
     }
 }
 
-/// With more requests than addresses, all usable addresses are allocated. Peers without free addresses do not
-/// flood each other with requests.
+/// With more requests than addresses, all usable addresses are allocated. Peers without free
+/// addresses do not flood each other with requests.
 #[test]
 fn exhausted_space_causes_no_message_storm() {
-    let mut world = World::build(3, 5, InitKind::Seeds, "10.2.0.0/26");
+    let mut world = IpamSimulation::build(3, 5, InitKind::Seeds, "10.2.0.0/26");
     world.chaos = false;
     let want = world.allocation_range.size() as usize;
     for index in 0..want {
         for n in 0..world.nodes.len() {
-            world.request_without_limit(n, Request::Allocate(format!("c{n}.{index}")));
+            world.request_without_limit(n, ClientRequest::Allocate(format!("c{n}.{index}")));
         }
     }
 
@@ -790,7 +796,7 @@ fn exhausted_space_causes_no_message_storm() {
         world.now += Duration::from_secs(5);
         for n in world.up() {
             world.tick(n);
-            world.send_state(n, Kind::Gossip);
+            world.send_state(n, DeliveryKind::Gossip);
         }
         while !world.in_flight.is_empty() {
             world.deliver(0);

@@ -4,7 +4,7 @@ use super::allocator::Allocator;
 
 /// Number of stored items.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Sizes {
+pub struct AllocatorSizes {
     pub entries: usize,
     /// Peers with a known nickname, including this peer.
     pub nicknames: usize,
@@ -17,8 +17,8 @@ pub struct Sizes {
 impl Allocator {
     /// Returns the current number of stored items.
     #[must_use]
-    pub fn sizes(&self) -> Sizes {
-        Sizes {
+    pub fn sizes(&self) -> AllocatorSizes {
+        AllocatorSizes {
             entries: self.ring.entries.len(),
             nicknames: self.peers.nicknames.len(),
             pending: self.pending.count(),

@@ -1,6 +1,7 @@
 //! Address space of this peer: free and used addresses (control.md 1.5).
 //!
-//! `Space` keeps both as sets of ranges. It allocates the lowest free address, and picks CIDR-aligned blocks to donate to other peers.
+//! `AddressSpace` keeps both as sets of ranges. It allocates the lowest free address, and picks
+//! CIDR-aligned blocks to donate to other peers.
 
 use std::collections::BTreeMap;
 
@@ -82,12 +83,13 @@ impl RangeSet {
     }
 }
 
-/// Cache of the number of free addresses in disjoint ranges: end and count of each range, by its start. The counts are
-/// needed after each operation, and counting anew would be slow in a fragmented space.
+/// Cache of the number of free addresses in disjoint ranges: end and count of each range, by its
+/// start. The counts are needed after each operation, and counting anew would be slow in a
+/// fragmented space.
 #[derive(Debug, Default, Clone)]
-struct Counts(BTreeMap<Address, (Address, u32)>);
+struct FreeCountCache(BTreeMap<Address, (Address, u32)>);
 
-impl Counts {
+impl FreeCountCache {
     fn get(&self, range: Range) -> Option<u32> {
         let &(end, count) = self.0.get(&range.start)?;
         (end == range.end).then_some(count)
@@ -113,12 +115,12 @@ impl Counts {
 
 /// Free and used addresses of this peer.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Space {
+pub(crate) struct AddressSpace {
     used: RangeSet,
     free: RangeSet,
     /// Union of `used` and `free`.
     all: RangeSet,
-    counts: Counts,
+    counts: FreeCountCache,
 }
 
 /// Error for an address that cannot be claimed or released.
@@ -130,7 +132,7 @@ pub enum SpaceError {
     NotInUse(std::net::Ipv4Addr),
 }
 
-impl Space {
+impl AddressSpace {
     /// Allocates the lowest free address in `range`.
     pub(crate) fn allocate(&mut self, range: Range) -> Option<Address> {
         let addr = self.free.overlapping(range).next()?.start;
@@ -164,10 +166,11 @@ impl Space {
         self.counts.adjust(addr, -1);
     }
 
-    /// Removes a block of free addresses in `range`, to be given to another peer, and returns the block.
+    /// Removes a block of free addresses in `range`, to be given to another peer, and returns the
+    /// block.
     ///
-    /// The block is the largest CIDR-aligned one, the last of several equal ones. If it contains more than
-    /// half of the free addresses, only its upper half is removed.
+    /// The block is the largest CIDR-aligned one, the last of several equal ones. If it contains
+    /// more than half of the free addresses, only its upper half is removed.
     pub(crate) fn donate(&mut self, range: Range) -> Option<Range> {
         let mut best: Option<Range> = None;
         let mut free = 0;
@@ -188,8 +191,9 @@ impl Space {
         Some(chosen)
     }
 
-    /// Like [`Self::donate`], for a peer that asks for `count` addresses. The block is the highest CIDR-aligned one of that
-    /// size. It is smaller if there is none, or it would take more than half of the free addresses.
+    /// Like [`Self::donate`], for a peer that asks for `count` addresses. The block is the highest
+    /// CIDR-aligned one of that size. It is smaller if there is none, or it would take more than
+    /// half of the free addresses.
     pub(crate) fn donate_block(&mut self, range: Range, count: u32) -> Option<Range> {
         let chunks: Vec<_> = self.free.overlapping(range).collect();
         let largest = count.min(self.free.count(range) / 2).max(1).ilog2();
@@ -212,12 +216,12 @@ impl Space {
     pub(crate) fn remove(&mut self, range: Range) {
         self.free.remove(range);
         self.all.remove(range);
-        self.counts = Counts::default();
+        self.counts = FreeCountCache::default();
     }
 
     /// Adds the addresses of `owned` that are not known yet, as free ones. Removes nothing.
     pub(crate) fn extend(&mut self, owned: &[Range]) {
-        self.counts = Counts::default();
+        self.counts = FreeCountCache::default();
         for &range in owned {
             self.all.insert(range);
 
@@ -253,7 +257,8 @@ impl Space {
         self.used.count(range)
     }
 
-    /// Returns the same as [`Space::count_free`], cached for ranges that are queried after each operation.
+    /// Returns the same as [`AddressSpace::count_free`], cached for ranges that are queried after
+    /// each operation.
     pub(crate) fn recount_free(&mut self, range: Range) -> u32 {
         if let Some(count) = self.counts.get(range) {
             return count;
@@ -292,7 +297,8 @@ pub(super) fn single(addr: Address) -> Range {
     span(addr, addr.saturating_add(1))
 }
 
-/// Returns the largest CIDR-aligned block of a non-empty range (control.md 1.5, last paragraph but one).
+/// Returns the largest CIDR-aligned block of a non-empty range (control.md 1.5, last paragraph but
+/// one).
 fn largest_aligned(range: Range) -> Range {
     let size = 1 << range.size().max(1).ilog2();
     let offset = range.start % size;
@@ -346,7 +352,7 @@ mod tests {
 
     #[test]
     fn donations_match_weave_net() {
-        let mut space = Space::default();
+        let mut space = AddressSpace::default();
         space.extend(&[range(ip("10.32.0.0"), ip("10.48.0.0"))]);
         let subnet = range(ip("10.32.0.0"), ip("10.48.0.0"));
         space.claim(ip("10.32.0.1")).unwrap();
@@ -355,7 +361,7 @@ mod tests {
             Some(range(ip("10.44.0.0"), ip("10.48.0.0")))
         );
 
-        let mut space = Space::default();
+        let mut space = AddressSpace::default();
         space.extend(&[range(ip("10.44.0.0"), ip("10.48.0.0"))]);
         assert_eq!(
             space.allocate(range(ip("10.32.0.1"), ip("10.47.255.255"))),
@@ -369,7 +375,7 @@ mod tests {
 
     #[test]
     fn the_last_free_address_is_donated() {
-        let mut space = Space::default();
+        let mut space = AddressSpace::default();
         space.extend(&[range(7, 8)]);
         assert_eq!(space.donate(range(0, 100)), Some(range(7, 8)));
         assert_eq!(space.donate(range(0, 100)), None);
@@ -377,7 +383,7 @@ mod tests {
 
     #[test]
     fn errors() {
-        let mut space = Space::default();
+        let mut space = AddressSpace::default();
         space.extend(&[range(ip("10.0.0.0"), ip("10.0.0.4"))]);
         space.claim(ip("10.0.0.1")).unwrap();
         let again = space.claim(ip("10.0.0.1")).unwrap_err();
@@ -419,7 +425,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_two_plain_sets(ops in proptest::collection::vec(any_op(), 1..60)) {
-            let mut space = Space::default();
+            let mut space = AddressSpace::default();
             let mut used = BTreeSet::new();
             let mut free = BTreeSet::new();
             for op in ops {

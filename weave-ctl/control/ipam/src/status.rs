@@ -23,9 +23,9 @@ impl Allocator {
         nickname.or_else(|| out.nickname(peer)).unwrap_or_default()
     }
 
-    /// Returns the number of free addresses that reachable peers have in the default subnet; `None` without a ring.
-    /// This is an upper bound: other peers report only a count for each range, so as many of these addresses as
-    /// possible are assumed to lie in the subnet.
+    /// Returns the number of free addresses that reachable peers have in the default subnet; `None`
+    /// without a ring. This is an upper bound: other peers report only a count for each range, so
+    /// as many of these addresses as possible are assumed to lie in the subnet.
     fn default_subnet_free(&self, out: &dyn ChannelContext) -> Option<u64> {
         let subnet = self.config.default_subnet;
         let within = self

@@ -1,5 +1,5 @@
-//! Transfer of address space between peers: takeover from a dead peer, and handover when this peer leaves
-//! (control.md 1.13).
+//! Transfer of address space between peers: takeover from a dead peer, and handover when this peer
+//! leaves (control.md 1.13).
 
 use tracing::info;
 use weave_mesh::channel::ChannelContext;
@@ -8,7 +8,7 @@ use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
 use super::gossip::{NOWHERE, broadcast};
-use super::message::Unicast;
+use super::message::IpamUnicast;
 use super::takeover_channel::TakeoverMessage;
 
 impl Allocator {
@@ -33,7 +33,8 @@ impl Allocator {
         ranges
     }
 
-    /// Takes over all ranges of `peer`. Returns the number of free addresses gained in the allocation range.
+    /// Takes over all ranges of `peer`. Returns the number of free addresses gained in the
+    /// allocation range.
     pub(super) fn take_over(&mut self, out: &mut dyn ChannelContext, peer: PeerName) -> u32 {
         let us = self.config.name;
         let range = self.config.allocation_range.range();
@@ -53,8 +54,9 @@ impl Allocator {
         gained
     }
 
-    /// Finds the owner of a range by name, or any peer by nickname, else by name. Of several peers with the same nickname (after a reset of the
-    /// host), prefers one that owns a range, then one that is unreachable.
+    /// Finds the owner of a range by name, or any peer by nickname, else by name. Of several peers
+    /// with the same nickname (after a reset of the host), prefers one that owns a range, then one
+    /// that is unreachable.
     pub(super) fn find_peer(&mut self, out: &dyn ChannelContext, text: &str) -> Option<PeerName> {
         self.learn_owner_nicknames(out);
         let owners = self.ring.owners();
@@ -77,8 +79,8 @@ impl Allocator {
             .or_else(|| text.parse().ok())
     }
 
-    /// Cancels all operations and gives this peer's address space away (`weave reset`). The caller stops the
-    /// daemon afterwards.
+    /// Cancels all operations and gives this peer's address space away (`weave reset`). The caller
+    /// stops the daemon afterwards.
     pub fn depart(&mut self, out: &mut dyn ChannelContext) {
         self.stop();
         self.lifecycle.departed = true;
@@ -90,12 +92,12 @@ impl Allocator {
         let heir = if self.has_ring() { successor } else { None };
         self.hand_over(out);
 
-        // The protocol has no acknowledgement, but every peer answers a request for space, once it has
-        // saved what came before.
+        // The protocol has no acknowledgement, but every peer answers a request for space, once it
+        // has saved what came before.
         self.lifecycle.heir = None;
         if let Some(heir) = heir {
             self.send_state(out, heir);
-            let request = Unicast::SpaceRequest(NOWHERE);
+            let request = IpamUnicast::SpaceRequest(NOWHERE);
             if self.send(out, heir, &request).is_ok() {
                 self.lifecycle.heir = Some(heir);
             }
@@ -104,7 +106,8 @@ impl Allocator {
         self.finish();
     }
 
-    /// Gives all ranges of this peer to a successor. Also called for ranges received after the departure.
+    /// Gives all ranges of this peer to a successor. Also called for ranges received after the
+    /// departure.
     pub(super) fn hand_over(&mut self, out: &mut dyn ChannelContext) {
         let us = self.config.name;
         let Some(successor) = self.successor(out) else {
@@ -149,7 +152,8 @@ impl Allocator {
             .or_else(|| named.clone().next())
     }
 
-    /// Returns whether a peer is a member without a lease. Without host keys, every peer is permanent.
+    /// Returns whether a peer is a member without a lease. Without host keys, every peer is
+    /// permanent.
     fn is_permanent(&self, peer: PeerName) -> bool {
         self.members()
             .is_none_or(|members| members.get(peer).is_some_and(|host| host.lease.is_none()))

@@ -1,13 +1,13 @@
-//! Mesh channel for messages about takeovers, duplicate addresses and peers that have left. Weave Net peers relay the
-//! channel without reading it (wire.md 4.1). The IPAM channel cannot carry these messages, because an unknown kind of
-//! message there makes a Weave Net peer hang.
+//! Mesh channel for messages about takeovers, duplicate addresses and peers that have left. Weave
+//! Net peers relay the channel without reading it (wire.md 4.1). The IPAM channel cannot carry
+//! these messages, because an unknown kind of message there makes a Weave Net peer hang.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected, Relayed};
-use weave_mesh::records::Limits;
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, RejectedMessage, Relayed};
+use weave_mesh::records::ChannelLimits;
 use weave_mesh::sanitize::printable;
 use weave_types::name::PeerName;
 
@@ -28,19 +28,20 @@ pub enum TakeoverMessage {
         /// Peer to be taken over.
         peer: PeerName,
     },
-    /// Objection to the sender of [`Self::Intend`]: the objecting peer is taking over `peer`, or has just
-    /// done so.
+    /// Objection to the sender of [`Self::Intend`]: the objecting peer is taking over `peer`, or
+    /// has just done so.
     Object {
         /// Peer to be taken over.
         peer: PeerName,
     },
-    /// Addresses in use on the sender's host, with the IDs of their containers; sent to all peers or to one.
+    /// Addresses in use on the sender's host, with the IDs of their containers; sent to all peers
+    /// or to one.
     InUse {
         /// Address and shortened container ID.
         addresses: Vec<(Ipv4Addr, String)>,
     },
-    /// Announcement to all peers: `peer`, possibly the sender, has left for good and needs no more connection
-    /// attempts.
+    /// Announcement to all peers: `peer`, possibly the sender, has left for good and needs no more
+    /// connection attempts.
     Left {
         /// Peer that has left.
         peer: PeerName,
@@ -119,10 +120,10 @@ impl TakeoverChannel {
 }
 
 impl Channel for TakeoverChannel {
-    fn limits(&self) -> Limits {
-        Limits {
+    fn limits(&self) -> ChannelLimits {
+        ChannelLimits {
             message: MAX_PAYLOAD,
-            ..Limits::NO_RECORDS
+            ..ChannelLimits::NO_RECORDS
         }
     }
 
@@ -131,7 +132,7 @@ impl Channel for TakeoverChannel {
         out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), RejectedMessage> {
         self.receive(out, from, payload);
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_mesh::channel::{Channel, GossipData};
 use weave_types::name::PeerName;
 
-use super::allocator_tests::Net;
+use super::allocator_tests::AllocatorNetwork;
 use super::mode::InitMode;
 use super::sim::peer;
 use super::takeover_channel::{CHANNEL, TakeoverChannel, TakeoverMessage};
@@ -16,15 +16,15 @@ use crate::IfReachable;
 const SUBNET: &str = "10.2.0.0/24";
 
 /// Returns `count` peers that share a ring.
-fn net(count: usize) -> Net {
+fn net(count: usize) -> AllocatorNetwork {
     let seeds = InitMode::Seed((0..count).map(peer).collect());
-    let mut net = Net::new(SUBNET, 0, &vec![seeds; count]);
+    let mut net = AllocatorNetwork::new(SUBNET, 0, &vec![seeds; count]);
     net.gossip();
     net
 }
 
 /// Delivers all messages of the takeover channel.
-fn deliver_takeover_messages(net: &mut Net) {
+fn deliver_takeover_messages(net: &mut AllocatorNetwork) {
     while let Some(from) =
         (0..net.allocators.len()).find(|n| !net.allocators[*n].outbox.messages.is_empty())
     {
@@ -41,7 +41,7 @@ fn deliver_takeover_messages(net: &mut Net) {
     }
 }
 
-fn owners(net: &Net, n: usize) -> BTreeSet<PeerName> {
+fn owners(net: &AllocatorNetwork, n: usize) -> BTreeSet<PeerName> {
     net.allocators[n].ring().owners()
 }
 

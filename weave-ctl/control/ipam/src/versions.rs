@@ -1,11 +1,13 @@
-//! Reconciliation of the IPAM ring between neighbours ([`weave_mesh::reconcile`]): only entries that differ are
-//! sent.
+//! Reconciliation of the IPAM ring between neighbours ([`weave_mesh::reconcile`]): only entries
+//! that differ are sent.
 //!
-//! The key of an entry is its token (first address); its record version, which neighbours compare, consists of its own version, owner
-//! and free count. A grant of addresses to another peer changes several entries, and a merge must never see only some
-//! of them. The records for a neighbour are therefore always all entries that the neighbour lacks or has in an older
-//! version, taken from one state of the ring and sent in one message. Merging these gives the same result as merging
-//! the whole ring. Without a ring, or if seeds or range differ, the full state is sent, as to Weave Net peers.
+//! The key of an entry is its token (first address); its record version, which neighbours compare,
+//! consists of its own version, owner and free count. A grant of addresses to another peer changes
+//! several entries, and a merge must never see only some of them. The records for a neighbour are
+//! therefore always all entries that the neighbour lacks or has in an older version, taken from one
+//! state of the ring and sent in one message. Merging these gives the same result as merging the
+//! whole ring. Without a ring, or if seeds or range differ, the full state is sent, as to Weave Net
+//! peers.
 //!
 //! ```text
 //! number of owners | for each: name (6 bytes), nickname
@@ -24,16 +26,16 @@ use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
 use super::message::MAX_NICKNAME;
-use super::ring::{Entry, MAX_ENTRIES, Ring};
+use super::ring::{AddressRingEntry, MAX_ENTRIES, Ring};
 
 /// Minimum encoded size of an entry and of an owner, in bytes.
 const MIN_ITEM_SIZE: usize = 7;
 
 /// Versions of the entries announced to other peers.
 #[derive(Debug, Default)]
-pub(super) struct Announced(Versions);
+pub(super) struct AnnouncedVersions(Versions);
 
-fn record_version(entry: &Entry) -> Version {
+fn record_version(entry: &AddressRingEntry) -> Version {
     Version {
         number: entry.version.into(),
         tag: mix(entry.peer.as_u64() << 16 ^ u64::from(entry.free)) as u32,
@@ -49,7 +51,7 @@ fn changed_keys(before: &Versions, after: &Versions) -> BTreeSet<u64> {
 }
 
 impl Allocator {
-    fn gossiped_entries(&self) -> &[Entry] {
+    fn gossiped_entries(&self) -> &[AddressRingEntry] {
         if self.has_host_keys() {
             &[]
         } else {
@@ -77,8 +79,8 @@ impl Reconcile for Allocator {
     }
 
     fn forwards_by_gossip(&self) -> bool {
-        // A peer whose space was taken over during its absence must learn of that before it allocates an
-        // address.
+        // A peer whose space was taken over during its absence must learn of that before it
+        // allocates an address.
         false
     }
 
@@ -177,7 +179,7 @@ impl Reconcile for Allocator {
     }
 }
 
-fn encode(entries: &[Entry], nicknames: &BTreeMap<PeerName, String>) -> Vec<u8> {
+fn encode(entries: &[AddressRingEntry], nicknames: &BTreeMap<PeerName, String>) -> Vec<u8> {
     let owners: BTreeSet<PeerName> = entries.iter().map(|e| e.peer).collect();
     let owners: Vec<PeerName> = owners.into_iter().collect();
 
@@ -200,7 +202,7 @@ fn encode(entries: &[Entry], nicknames: &BTreeMap<PeerName, String>) -> Vec<u8> 
 }
 
 /// Entries, and the nicknames of their owners.
-type Decoded = (Vec<Entry>, BTreeMap<PeerName, String>);
+type Decoded = (Vec<AddressRingEntry>, BTreeMap<PeerName, String>);
 
 fn read_u32(input: &mut Reader<'_>) -> Result<u32, WireError> {
     u32::try_from(input.uint()?).map_err(|_| WireError::OutOfRange("number"))
@@ -231,7 +233,7 @@ fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
         let owner = usize::try_from(input.uint()?)
             .ok()
             .and_then(|n| owners.get(n));
-        entries.push(Entry {
+        entries.push(AddressRingEntry {
             token,
             peer: *owner.ok_or(WireError::OutOfRange("owner"))?,
             version: read_u32(&mut input)?,
@@ -298,10 +300,10 @@ mod tests {
 
     /// Returns the entries that a peer with the versions `has` lacks.
     fn delta(of: &Ring, has: &Versions) -> Ring {
-        let lacks = |e: &&Entry| {
+        let lacks = |e: &&AddressRingEntry| {
             record_version(e).is_newer_than(has.get(&e.token.into()).copied(), u32::MAX.into())
         };
-        let entries: Vec<Entry> = of.entries.iter().filter(lacks).copied().collect();
+        let entries: Vec<AddressRingEntry> = of.entries.iter().filter(lacks).copied().collect();
         let (entries, ..) = decode(&encode(&entries, &BTreeMap::new())).unwrap();
         Ring {
             entries,
@@ -310,7 +312,8 @@ mod tests {
     }
 
     proptest! {
-        /// Holds for any history, even if the requester's ring has changed before the reply arrives.
+        /// Holds for any history, even if the requester's ring has changed before the reply
+        /// arrives.
         #[test]
         fn what_is_lacking_gives_the_same_ring_as_everything(seed: u64, steps in 0..60, later in 0..8, used: bool) {
             let mut rng = SmallRng::seed_from_u64(seed);
@@ -357,7 +360,8 @@ mod tests {
     /// control.md A.1.
     #[test]
     fn vectors_of_the_specification() {
-        let entry = |token, owner, version, free| Entry::new(token, peer(owner), version, free);
+        let entry =
+            |token, owner, version, free| AddressRingEntry::new(token, peer(owner), version, free);
         let entries = [
             entry(0x0a20_0000, 0, 0, 524_288),
             entry(0x0a28_0000, 1, 3, 100),

@@ -2,9 +2,9 @@
 
 use weave_types::name::PeerName;
 
-use crate::roster::setting::Setting;
-use crate::roster::token::Token;
-use crate::roster::{Applicant, Hex, Purpose, Roster, SecretKey, Statement};
+use crate::roster::setting::ClusterSetting;
+use crate::roster::token::JoinToken;
+use crate::roster::{Applicant, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose};
 
 /// Returns the recovery key of [`roster`], and three hosts.
 fn keys() -> [SecretKey; 4] {
@@ -21,12 +21,13 @@ fn applicant(number: u8) -> Applicant {
 
 /// Signs the statement that follows the first byte of a line, with the key that this byte selects.
 fn sign_line(keys: &[SecretKey; 4], line: &str) -> Option<String> {
-    let statement: Statement = serde_json::from_str(line.get(1..)?).ok()?;
-    Some(keys[usize::from(line.as_bytes()[0] % 4)].sign(Purpose::Roster, &statement))
+    let statement: RosterStatement = serde_json::from_str(line.get(1..)?).ok()?;
+    Some(keys[usize::from(line.as_bytes()[0] % 4)].sign(SignaturePurpose::Roster, &statement))
 }
 
-/// Reads lines as records of a roster and as a token. No fuzzer finds a signature, so those that are statements are signed first,
-/// by the key that their first byte selects. The result must not depend on their order.
+/// Reads lines as records of a roster and as a token. No fuzzer finds a signature, so those that
+/// are statements are signed first, by the key that their first byte selects. The result must not
+/// depend on their order.
 pub fn roster(data: &[u8]) {
     static KEYS: std::sync::LazyLock<[SecretKey; 4]> = std::sync::LazyLock::new(keys);
     static CREATED: std::sync::LazyLock<Option<Roster>> =
@@ -48,7 +49,7 @@ pub fn roster(data: &[u8]) {
         assert_eq!(Roster::try_from(Vec::from(next.clone())), Ok(next));
     }
 
-    if let Ok(token) = text.parse::<Token>() {
+    if let Ok(token) = text.parse::<JoinToken>() {
         assert!(token.encode().parse() == Ok(token));
     }
 }
@@ -62,7 +63,7 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
     let statements = [
         (
             1,
-            Statement::Admit {
+            RosterStatement::Admit {
                 ephemeral: None,
                 grants: Default::default(),
                 key: second,
@@ -73,21 +74,21 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
         ),
         (
             1,
-            Statement::Revoke {
+            RosterStatement::Revoke {
                 key: second,
                 keeps: [].into(),
             },
         ),
-        (2, Statement::Revoke { key: first, keeps }),
+        (2, RosterStatement::Revoke { key: first, keeps }),
     ];
     let lines = statements.map(|(by, statement)| format!("{by}{}\n", serde_json::json!(statement)));
 
-    let token = Token {
+    let token = JoinToken {
         cluster: hash,
         issuer: hash,
         secret: hash,
         addresses: vec!["host1:6783".to_owned()],
-        settings: vec![Setting::Port(7000), Setting::Range(None)],
+        settings: vec![ClusterSetting::Port(7000), ClusterSetting::Range(None)],
     };
     let hello = format!(
         r#"{{"join":["{hash}",{}]}}"#,

@@ -1,8 +1,10 @@
-//! Leases of ephemeral hosts (wire.md 13.7). The admin that has admitted such a host is its *lessor*.
+//! Leases of ephemeral hosts (wire.md 13.7). The admin that has admitted such a host is its
+//! *lessor*.
 //!
 //! # Invariants
-//! - A lease is counted from the time at which the host has asked, and the absence from the time at which the lessor has
-//!   answered. The lease is also shorter, so it ends first, without any comparison of clocks.
+//! - A lease is counted from the time at which the host has asked, and the absence from the time at
+//!   which the lessor has answered. The lease is also shorter, so it ends first, without any
+//!   comparison of clocks.
 //! - A host that has asked to leave accepts no further lease.
 
 use std::collections::BTreeMap;
@@ -24,7 +26,7 @@ const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Identifies a request for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Asked {
+pub struct LeaseRequestId {
     /// Random number of the process that has asked.
     run: u64,
     /// Time on that host's clock.
@@ -34,23 +36,25 @@ pub struct Asked {
 /// Message between an ephemeral host and its lessor. The sender signs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
-pub enum Message {
+pub enum LeaseMessage {
     /// Asks for a lease.
-    Renew { asked: Asked },
-    /// Grants it. `ticket` is valid until the next grant; `space` is a hash of the addresses that the host owns;
-    /// `None` if the lessor allocates no addresses.
+    Renew { asked: LeaseRequestId },
+    /// Grants it. `ticket` is valid until the next grant; `space` is a hash of the addresses that
+    /// the host owns; `None` if the lessor allocates no addresses.
     Grant {
-        asked: Asked,
+        asked: LeaseRequestId,
         ticket: u64,
         space: Option<u64>,
     },
-    /// The host has stopped using its addresses. The ticket keeps others from repeating this message later.
+    /// The host has stopped using its addresses. The ticket keeps others from repeating this
+    /// message later.
     Leave { ticket: u64 },
     /// Confirms that the host is about to be removed.
     Left,
 }
 
-/// State of an ephemeral host. Times are those of a clock that goes on while the machine is suspended.
+/// State of an ephemeral host. Times are those of a clock that goes on while the machine is
+/// suspended.
 #[derive(Debug, Default)]
 pub struct Lessee {
     run: u64,
@@ -90,12 +94,12 @@ impl Lessee {
     }
 
     /// Sends a request if one is due. `send` returns whether a route leads to the lessor.
-    pub fn renew(&mut self, now: Duration, send: impl FnOnce(Message) -> bool) {
-        let asked = Asked {
+    pub fn renew(&mut self, now: Duration, send: impl FnOnce(LeaseMessage) -> bool) {
+        let asked = LeaseRequestId {
             run: self.run,
             at: now,
         };
-        if self.next_request <= now && send(Message::Renew { asked }) {
+        if self.next_request <= now && send(LeaseMessage::Renew { asked }) {
             self.next_request = now + RETRY_INTERVAL;
             self.unanswered_since.get_or_insert(now);
         }
@@ -108,21 +112,22 @@ impl Lessee {
             .is_some_and(|since| since + OVERDUE_AFTER <= now)
     }
 
-    /// Handles a grant, and returns the answer. `agrees`: whether both hosts have the same idea of this one's addresses.
+    /// Handles a grant, and returns the answer. `agrees`: whether both hosts have the same idea of
+    /// this one's addresses.
     pub fn on_grant(
         &mut self,
         now: Duration,
-        (asked, ticket): (Asked, u64),
+        (asked, ticket): (LeaseRequestId, u64),
         absence: Duration,
         agrees: bool,
-    ) -> Option<Message> {
+    ) -> Option<LeaseMessage> {
         if asked.run != self.run || asked.at > now {
             return None;
         }
 
         self.unanswered_since = None;
         if self.is_leaving {
-            return Some(Message::Leave { ticket });
+            return Some(LeaseMessage::Leave { ticket });
         }
 
         // After a gap, the lessor may have taken addresses that this host still counts as its own.
@@ -135,39 +140,42 @@ impl Lessee {
     }
 }
 
-/// State of an admin: the time at which it has last granted each host a lease, with the ticket; `None` once the host has left.
+/// State of an admin: the time at which it has last granted each host a lease, with the ticket;
+/// `None` once the host has left.
 #[derive(Debug, Default)]
 pub struct Lessor(BTreeMap<PublicKey, Option<(Now, u64)>>);
 
 impl Lessor {
-    /// Handles a message of a host that this admin has admitted, and returns the answer. `ticket` is a random number.
+    /// Handles a message of a host that this admin has admitted, and returns the answer. `ticket`
+    /// is a random number.
     pub fn on_message(
         &mut self,
         now: Now,
         host: PublicKey,
-        message: Message,
+        message: LeaseMessage,
         (ticket, space): (u64, Option<u64>),
-    ) -> Option<Message> {
+    ) -> Option<LeaseMessage> {
         match message {
-            Message::Renew { asked } => {
+            LeaseMessage::Renew { asked } => {
                 self.0.insert(host, Some((now, ticket)));
-                Some(Message::Grant {
+                Some(LeaseMessage::Grant {
                     asked,
                     ticket,
                     space,
                 })
             }
-            Message::Leave { ticket } => {
+            LeaseMessage::Leave { ticket } => {
                 let grant = self.0.get_mut(&host)?;
                 grant.take_if(|(_, latest)| *latest == ticket && ticket != 0)?;
-                Some(Message::Left)
+                Some(LeaseMessage::Left)
             }
-            Message::Grant { .. } | Message::Left => None,
+            LeaseMessage::Grant { .. } | LeaseMessage::Left => None,
         }
     }
 
-    /// Returns those of the admitted hosts whose leases have surely ended. Each is given with its absence. That of a host
-    /// that is new to this process begins now, as an earlier process may just have granted a lease.
+    /// Returns those of the admitted hosts whose leases have surely ended. Each is given with its
+    /// absence. That of a host that is new to this process begins now, as an earlier process may
+    /// just have granted a lease.
     pub fn expired(
         &mut self,
         now: Now,
@@ -203,14 +211,19 @@ mod tests {
     }
 
     /// Asks at this time, and returns the grant with this ticket.
-    fn grant(lessee: &mut Lessee, lessor: &mut Lessor, now: u64, ticket: u64) -> (Asked, u64) {
+    fn grant(
+        lessee: &mut Lessee,
+        lessor: &mut Lessor,
+        now: u64,
+        ticket: u64,
+    ) -> (LeaseRequestId, u64) {
         let mut answer = None;
         lessee.renew(at(now), |request| {
             answer = lessor.on_message(at(now), HOST, request, (ticket, None));
             true
         });
         match answer {
-            Some(Message::Grant { asked, ticket, .. }) => (asked, ticket),
+            Some(LeaseMessage::Grant { asked, ticket, .. }) => (asked, ticket),
             other => panic!("{other:?}"),
         }
     }
@@ -243,7 +256,7 @@ mod tests {
         assert_eq!(lessee.until(), at(0));
         assert_eq!(
             lessor.on_message(at(10), HOST, leave, (0, None)),
-            Some(Message::Left)
+            Some(LeaseMessage::Left)
         );
         let next = &mut Lessee::new(2);
         next.on_grant(at(11), old, ABSENCE, true);

@@ -1,13 +1,13 @@
-//! The members of a cluster with host keys, by peer name. Other parts of the control plane ask here who has signed a record,
-//! and what that host may do.
+//! The members of a cluster with host keys, by peer name. Other parts of the control plane ask here
+//! who has signed a record, and what that host may do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use weave_mesh::signing::{Keys, Signature, Subject};
+use weave_mesh::signing::{MemberKeys, Signature, SignedSubject};
 use weave_types::name::PeerName;
 
-use crate::roster::{Credentials, Host, PublicKey, Role, Roster};
+use crate::roster::{Credentials, HostRole, PublicKey, Roster, RosterHost};
 
 /// Credentials of this host, with an index of the members.
 #[derive(Debug)]
@@ -50,41 +50,43 @@ impl Members {
         &self.credentials.roster
     }
 
-    /// Returns the member or admin with this name. Admins in different partitions can admit two hosts with the same name, in which case the one with fewer rights is returned.
+    /// Returns the member or admin with this name. Admins in different partitions can admit two
+    /// hosts with the same name, in which case the one with fewer rights is returned.
     #[must_use]
-    pub fn get(&self, peer: PeerName) -> Option<&Host> {
+    pub fn get(&self, peer: PeerName) -> Option<&RosterHost> {
         let hosts = self
             .keys
             .get(&peer)?
             .iter()
             .filter_map(|key| self.roster().member(*key));
-        hosts.min_by_key(|host| (!host.has_scope(), host.role == Role::Admin))
+        hosts.min_by_key(|host| (!host.has_scope(), host.role == HostRole::Admin))
     }
 
-    /// Returns whether the roster has a host with this name, even a revoked one. Ephemeral hosts that were removed are not listed.
+    /// Returns whether the roster has a host with this name, even a revoked one. Ephemeral hosts
+    /// that were removed are not listed.
     #[must_use]
     pub fn is_listed(&self, peer: PeerName) -> bool {
         self.keys.contains_key(&peer) || self.evicted.contains(&peer)
     }
 
     /// Returns all members and admins.
-    pub fn all(&self) -> impl Iterator<Item = &Host> {
+    pub fn all(&self) -> impl Iterator<Item = &RosterHost> {
         self.keys.keys().filter_map(|peer| self.get(*peer))
     }
 }
 
-fn message(subject: Subject, bytes: &[u8]) -> Vec<u8> {
+fn message(subject: SignedSubject, bytes: &[u8]) -> Vec<u8> {
     let name = match subject {
-        Subject::Topology => "topology",
-        Subject::Unicast => "unicast",
-        Subject::Name => "name",
-        Subject::Networks => "networks",
-        Subject::Multicast => "multicast",
+        SignedSubject::Topology => "topology",
+        SignedSubject::Unicast => "unicast",
+        SignedSubject::Name => "name",
+        SignedSubject::Networks => "networks",
+        SignedSubject::Multicast => "multicast",
     };
     [b"weave ", name.as_bytes(), b"\n", bytes].concat()
 }
 
-impl Keys for Members {
+impl MemberKeys for Members {
     fn is_locked(&self) -> bool {
         self.credentials.is_locked()
     }
@@ -94,17 +96,18 @@ impl Keys for Members {
     }
 
     fn is_admin(&self, peer: PeerName) -> bool {
-        self.get(peer).is_some_and(|host| host.role == Role::Admin)
+        self.get(peer)
+            .is_some_and(|host| host.role == HostRole::Admin)
     }
 
-    fn sign(&self, subject: Subject, bytes: &[u8]) -> Signature {
+    fn sign(&self, subject: SignedSubject, bytes: &[u8]) -> Signature {
         Signature(self.credentials.key.sign_bytes(&message(subject, bytes)))
     }
 
     fn is_signed_by(
         &self,
         peer: PeerName,
-        subject: Subject,
+        subject: SignedSubject,
         bytes: &[u8],
         signature: &Signature,
     ) -> bool {

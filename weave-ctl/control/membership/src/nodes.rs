@@ -1,5 +1,6 @@
-//! Membership in Kubernetes, which follows the Node objects (control.md 5.6). All nodes know the password, also deleted ones,
-//! so each has a key of its own, whose public half is on its Node object.
+//! Membership in Kubernetes, which follows the Node objects (control.md 5.6). All nodes know the
+//! password, also deleted ones, so each has a key of its own, whose public half is on its Node
+//! object.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -72,8 +73,8 @@ impl NodeList {
         self.keyless.iter().any(|network| network.contains(address))
     }
 
-    /// Returns whether a peer that has proved `key` may have a session. Without a connection its address is unknown, so that of
-    /// a peer without a key is left to its neighbours.
+    /// Returns whether a peer that has proved `key` may have a session. Without a connection its
+    /// address is unknown, so that of a peer without a key is left to its neighbours.
     #[must_use]
     pub fn allows_session(&self, name: PeerName, key: Option<PublicKey>) -> bool {
         if self.has_name(name) {

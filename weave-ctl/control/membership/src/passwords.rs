@@ -1,15 +1,15 @@
 //! Change of the cluster's password: hosts accept the new and the previous password, and tell their
 //! neighbours which one they use.
 //!
-//! Existing connections keep their keys. Each end of an encrypted connection sends a proof whenever its password
-//! changes, so that each host knows which neighbours have the new password.
+//! Existing connections keep their keys. Each end of an encrypted connection sends a proof whenever
+//! its password changes, so that each host knows which neighbours have the new password.
 
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::roster::{Hex, PublicKey, Purpose, SecretKey};
+use super::roster::{Hex, PublicKey, SecretKey, SignaturePurpose};
 use weave_mesh::crypto::{Password, SessionKey};
-use weave_mesh::message::Proof;
+use weave_mesh::message::PasswordProof;
 use weave_mesh::secrets::with_wiped_stack;
 
 /// Passwords with which a host accepts connections.
@@ -17,13 +17,15 @@ use weave_mesh::secrets::with_wiped_stack;
 pub struct Passwords {
     /// Password that the host itself uses.
     pub current: Password,
-    /// Previous password during a change: accepted from others, and tried if the current one is refused.
+    /// Previous password during a change: accepted from others, and tried if the current one is
+    /// refused.
     pub previous: Option<Password>,
 }
 
 impl Passwords {
-    /// Returns the passwords after a change to `new`. A second change during the first one corrects a
-    /// mistake: the previous password, which all hosts share, stays valid unless the host returns to it.
+    /// Returns the passwords after a change to `new`. A second change during the first one corrects
+    /// a mistake: the previous password, which all hosts share, stays valid unless the host returns
+    /// to it.
     #[must_use]
     pub fn change_to(&self, new: Password) -> Self {
         let shared = self.previous.as_ref().filter(|previous| **previous != new);
@@ -43,18 +45,19 @@ impl Passwords {
     }
 }
 
-fn proof_of(password: &Password, session: &SessionKey, by_dialler: bool) -> Proof {
+fn proof_of(password: &Password, session: &SessionKey, by_dialler: bool) -> PasswordProof {
     let parts = [
         b"weave password\0",
         session.as_bytes().as_slice(),
         end(by_dialler),
     ];
-    Proof::from_bytes(with_wiped_stack(|| {
+    PasswordProof::from_bytes(with_wiped_stack(|| {
         hmac_sha256(password.as_bytes(), &parts)
     }))
 }
 
-/// Returns the proof of a password for one end of a key exchange. `binding` comes from the exporter of TLS (wire.md 14.2).
+/// Returns the proof of a password for one end of a key exchange. `binding` comes from the exporter
+/// of TLS (wire.md 14.2).
 #[must_use]
 pub fn exchange_proof(password: &Password, binding: &[u8; 32]) -> Hex<32> {
     let parts: [&[u8]; 2] = [b"weave session\0", binding];
@@ -69,22 +72,22 @@ fn end(is_dialler: bool) -> &'static [u8] {
 
 /// Name of one end of one connection, which that end signs to prove its host key (wire.md 13.5).
 #[derive(PartialEq, Serialize, Deserialize)]
-struct End {
+struct ConnectionEnd {
     connection: Hex<32>,
 }
 
 /// Password proofs of both ends of an encrypted connection.
 #[derive(Debug)]
-pub struct Proofs {
+pub struct PasswordProofs {
     session: SessionKey,
     outbound: bool,
-    ours: Proof,
-    theirs: Proof,
+    ours: PasswordProof,
+    theirs: PasswordProof,
 }
 
-impl Proofs {
-    /// Creates the proofs of a new connection, for which both ends have used `password`. `outbound`: this
-    /// peer dialled.
+impl PasswordProofs {
+    /// Creates the proofs of a new connection, for which both ends have used `password`.
+    /// `outbound`: this peer dialled.
     #[must_use]
     pub fn new(session: &SessionKey, outbound: bool, password: &Password) -> Self {
         Self {
@@ -95,15 +98,15 @@ impl Proofs {
         }
     }
 
-    /// Returns the proof to send after the local password has changed to `password`; `None` if the remote has
-    /// it already.
-    pub fn update(&mut self, password: &Password) -> Option<Proof> {
+    /// Returns the proof to send after the local password has changed to `password`; `None` if the
+    /// remote has it already.
+    pub fn update(&mut self, password: &Password) -> Option<PasswordProof> {
         let proof = proof_of(password, &self.session, self.outbound);
         (std::mem::replace(&mut self.ours, proof) != proof).then_some(proof)
     }
 
     /// Stores the remote's proof. The remote's password may still be unknown here.
-    pub fn receive(&mut self, proof: Proof) {
+    pub fn receive(&mut self, proof: PasswordProof) {
         self.theirs = proof;
     }
 
@@ -113,8 +116,8 @@ impl Proofs {
         self.theirs == proof_of(password, &self.session, !self.outbound)
     }
 
-    fn end(&self, is_dialler: bool) -> End {
-        End {
+    fn end(&self, is_dialler: bool) -> ConnectionEnd {
+        ConnectionEnd {
             connection: Hex(with_wiped_stack(|| {
                 hmac_sha256(self.session.as_bytes(), &[b"weave key\0", end(is_dialler)])
             })),
@@ -124,16 +127,17 @@ impl Proofs {
     /// Returns the proof that this end has a host key.
     #[must_use]
     pub fn prove_key(&self, key: &SecretKey) -> String {
-        key.sign(Purpose::Connection, &self.end(self.outbound))
+        key.sign(SignaturePurpose::Connection, &self.end(self.outbound))
     }
 
-    /// Returns the host key that the remote has proved; `None` if the proof is invalid, or for another connection.
+    /// Returns the host key that the remote has proved; `None` if the proof is invalid, or for
+    /// another connection.
     #[must_use]
     pub fn proved_key(&self, proof: &str) -> Option<PublicKey> {
-        let is_theirs =
-            serde_json::from_str(proof).is_ok_and(|end: End| end == self.end(!self.outbound));
+        let is_theirs = serde_json::from_str(proof)
+            .is_ok_and(|end: ConnectionEnd| end == self.end(!self.outbound));
         if is_theirs {
-            Purpose::Connection.signer(proof)
+            SignaturePurpose::Connection.signer(proof)
         } else {
             None
         }
@@ -217,7 +221,7 @@ mod tests {
         let old = password("old");
         let new = password("new");
         let session = SessionKey::new([7; 32]);
-        let ends = || [true, false].map(|outbound| Proofs::new(&session, outbound, &old));
+        let ends = || [true, false].map(|outbound| PasswordProofs::new(&session, outbound, &old));
         let [mut a, mut b] = ends();
         assert!(a.remote_has(&old) && b.remote_has(&old) && !a.remote_has(&new));
         assert_eq!(a.update(&old), None, "the connection itself says so");
@@ -228,10 +232,11 @@ mod tests {
         assert!(b.remote_has(&new) && !b.remote_has(&old));
         assert!(a.remote_has(&old));
 
-        // An attacker without the new password gains nothing by reflecting the proof or replaying it elsewhere.
+        // An attacker without the new password gains nothing by reflecting the proof or replaying
+        // it elsewhere.
         a.receive(proof);
         assert!(!a.remote_has(&new));
-        let mut elsewhere = Proofs::new(&SessionKey::new([8; 32]), false, &old);
+        let mut elsewhere = PasswordProofs::new(&SessionKey::new([8; 32]), false, &old);
         elsewhere.receive(proof);
         assert!(!elsewhere.remote_has(&new));
 

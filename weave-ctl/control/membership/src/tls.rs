@@ -1,5 +1,5 @@
-//! TLS 1.3 with raw public keys at both ends (RFC 7250), for connections and for the key exchange (wire.md 13.3, 14.2).
-//! Sessions are never resumed, so that each handshake proves both keys.
+//! TLS 1.3 with raw public keys at both ends (RFC 7250), for connections and for the key exchange
+//! (wire.md 13.3, 14.2). Sessions are never resumed, so that each handshake proves both keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,11 +31,13 @@ pub fn provider() -> CryptoProvider {
     ring::default_provider()
 }
 
-/// DER before the 32 bytes of an Ed25519 key: of a private one in PKCS #8, and of a public one (RFC 8410).
+/// DER before the 32 bytes of an Ed25519 key: of a private one in PKCS #8, and of a public one (RFC
+/// 8410).
 const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
-/// Verifier that only makes the remote prove that it has its key. The roster decides afterwards whether the key is welcome.
+/// Verifier that only makes the remote prove that it has its key. The roster decides afterwards
+/// whether the key is welcome.
 #[derive(Debug)]
 struct AnyKey;
 
@@ -159,7 +161,8 @@ pub fn server_config(key: &SecretKey, provider: CryptoProvider) -> Result<Server
     Ok(config)
 }
 
-/// Returns the key that the remote has proved; `None` during the handshake, or if it is not Ed25519.
+/// Returns the key that the remote has proved; `None` during the handshake, or if it is not
+/// Ed25519.
 #[must_use]
 pub fn peer_key(tls: &CommonState) -> Option<PublicKey> {
     if tls.is_handshaking() {

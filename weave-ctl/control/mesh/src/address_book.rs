@@ -1,7 +1,8 @@
-//! Address book: last known addresses of peers, dialled while they are unreachable. Without it, a host
-//! through which all others have joined would know no peer after a change of its own address.
+//! Address book: last known addresses of peers, dialled while they are unreachable. Without it, a
+//! host through which all others have joined would know no peer after a change of its own address.
 //!
-//! `AddressBook` holds a limited number of `KnownPeer` entries, which are saved across restarts and expire when their peer stays away.
+//! `AddressBook` holds a limited number of `KnownPeer` entries, which are saved across restarts and
+//! expire when their peer stays away.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,14 +17,16 @@ const MAX_ADDRESSES: usize = 3;
 /// Time after which an absent peer is forgotten, in seconds: 14 days.
 const RETENTION: i64 = 14 * DAY;
 const DAY: i64 = 24 * 3600;
-/// Replaces [`RETENTION`] for a peer that is known only from other peers, which may have invented it.
+/// Replaces [`RETENTION`] for a peer that is known only from other peers, which may have invented
+/// it.
 const INDIRECT_RETENTION: i64 = DAY;
-/// Resolution of the time at which a peer was last seen, in seconds. Coarse, because each change is written to disk.
+/// Resolution of the time at which a peer was last seen, in seconds. Coarse, because each change is
+/// written to disk.
 const LAST_SEEN_RESOLUTION: i64 = DAY / 4;
 
 /// Where a peer's addresses come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum PeerAddressSource {
     /// A connection of this peer.
     Connection,
     /// The topology records of other peers.
@@ -36,7 +39,8 @@ pub enum DialPermission {
     /// The peer may be dialled.
     #[default]
     Wanted,
-    /// The peer has left, or was removed with `weave rmpeer`: not dialled until it has connected by itself.
+    /// The peer has left, or was removed with `weave rmpeer`: not dialled until it has connected by
+    /// itself.
     Left,
     /// The user ran `weave forget`: not dialled until `weave connect`.
     Forgotten,
@@ -52,15 +56,18 @@ pub struct KnownPeer {
     /// Addresses that the peer has announced itself.
     #[serde(default)]
     pub(crate) announced: Vec<SocketAddr>,
-    /// Address at which this host has reached the peer, unless the peer has connected from another one since.
+    /// Address at which this host has reached the peer, unless the peer has connected from another
+    /// one since.
     #[serde(default)]
     pub(crate) dialled: Option<SocketAddr>,
-    /// Time at which the peer was last seen, in Unix seconds. While it is reachable, this is accurate to some hours.
+    /// Time at which the peer was last seen, in Unix seconds. While it is reachable, this is
+    /// accurate to some hours.
     pub seen: i64,
-    /// Time at which the peer became unreachable, in Unix seconds. `None` while it is reachable, and if it left while
-    /// this daemon was not running.
+    /// Time at which the peer became unreachable, in Unix seconds. `None` while it is reachable,
+    /// and if it left while this daemon was not running.
     pub lost: Option<i64>,
-    /// True if this host had a connection with the peer; false if it is known only from other peers.
+    /// True if this host had a connection with the peer; false if it is known only from other
+    /// peers.
     pub(crate) met: bool,
     /// Permission to dial the peer.
     pub(crate) standing: DialPermission,
@@ -121,7 +128,8 @@ impl AddressBook {
         std::mem::take(&mut self.changed).then(|| self.peers.values().cloned().collect())
     }
 
-    /// Addresses of all peers that were connected; with `include_indirect`, also of those known only by gossip.
+    /// Addresses of all peers that were connected; with `include_indirect`, also of those known
+    /// only by gossip.
     pub(crate) fn peer_addresses(&self, include_indirect: bool) -> impl Iterator<Item = IpAddr> {
         let known = self
             .peers
@@ -153,7 +161,13 @@ impl AddressBook {
         requested: bool,
         unix_now: i64,
     ) {
-        self.update(name, nickname, &[addr], Source::Connection, unix_now);
+        self.update(
+            name,
+            nickname,
+            &[addr],
+            PeerAddressSource::Connection,
+            unix_now,
+        );
 
         if let Some(peer) = self.peers.get_mut(&name) {
             if peer
@@ -181,7 +195,8 @@ impl AddressBook {
         }
     }
 
-    /// Records the addresses that a remembered peer announces. A peer that has just started knows none yet.
+    /// Records the addresses that a remembered peer announces. A peer that has just started knows
+    /// none yet.
     pub(crate) fn record_announced(&mut self, name: PeerName, addrs: Vec<SocketAddr>) {
         if let Some(peer) = self.peers.get_mut(&name)
             && !addrs.is_empty()
@@ -200,7 +215,7 @@ impl AddressBook {
         unix_now: i64,
     ) {
         let addrs: Vec<SocketAddr> = addrs.iter().take(MAX_ADDRESSES).copied().collect();
-        self.update(name, nickname, &addrs, Source::Report, unix_now);
+        self.update(name, nickname, &addrs, PeerAddressSource::Report, unix_now);
     }
 
     /// Updates the time at which a peer was last seen.
@@ -244,10 +259,10 @@ impl AddressBook {
         name: PeerName,
         nickname: &str,
         addrs: &[SocketAddr],
-        source: Source,
+        source: PeerAddressSource,
         unix_now: i64,
     ) {
-        let met = source == Source::Connection;
+        let met = source == PeerAddressSource::Connection;
         if addrs.is_empty() {
             return;
         }
@@ -292,8 +307,8 @@ impl AddressBook {
         self.mark_seen(name, unix_now);
     }
 
-    /// Returns whether there is room for a new peer. A full table drops a peer that has been absent for a day or, if
-    /// the new peer is connected (`met`), one that was never connected.
+    /// Returns whether there is room for a new peer. A full table drops a peer that has been absent
+    /// for a day or, if the new peer is connected (`met`), one that was never connected.
     fn make_room(&mut self, met: bool, unix_now: i64) -> bool {
         if self.peers.len() < MAX_PEERS {
             return true;
@@ -365,8 +380,8 @@ impl AddressBook {
         });
     }
 
-    /// Handles `weave forget`: no longer dials the peer at that address. Peers that have moved since only
-    /// lose the address.
+    /// Handles `weave forget`: no longer dials the peer at that address. Peers that have moved
+    /// since only lose the address.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
         self.set(DialPermission::Forgotten, |peer| peer.is_at(ip));
         self.drop_address(|peer, addr| addr.ip() == ip && !peer.is_at(ip));

@@ -1,6 +1,8 @@
-//! Candidate addresses (wire.md 5.1): those that this peer announces, and all that it knows of another.
+//! Candidate addresses (wire.md 5.1): those that this peer announces, and all that it knows of
+//! another.
 //!
-//! Candidates come from the peer's own announcement, from the connections that other peers report, and from the address book. They are filtered for plausibility and ordered for dialling.
+//! Candidates come from the peer's own announcement, from the connections that other peers report,
+//! and from the address book. They are filtered for plausibility and ordered for dialling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -37,7 +39,8 @@ pub struct AddressSettings {
     pub advertised: Vec<SocketAddr>,
     /// Ranges of containers, in which no peer listens.
     pub container_ranges: Vec<IpNetwork>,
-    /// Whether peers need a password or a key. Only then may they announce a port that no other peer uses.
+    /// Whether peers need a password or a key. Only then may they announce a port that no other
+    /// peer uses.
     pub is_authenticated: bool,
 }
 
@@ -67,7 +70,8 @@ impl Mesh {
         self.address_settings = settings;
     }
 
-    /// Returns the known addresses of a peer with its listening port: at most 16, the most promising first.
+    /// Returns the known addresses of a peer with its listening port: at most 16, the most
+    /// promising first.
     #[must_use]
     pub fn addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
         let ports = self.targets.ports(&self.links());
@@ -82,8 +86,8 @@ impl Mesh {
         distinct(in_use.into_iter().chain(others), MAX_CANDIDATES)
     }
 
-    /// Returns the addresses at which this peer or others have been connected to a peer. Unlike those that it announces, it can't
-    /// choose these freely.
+    /// Returns the addresses at which this peer or others have been connected to a peer. Unlike
+    /// those that it announces, it can't choose these freely.
     #[must_use]
     pub fn observed_addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
         let ports = self.targets.ports(&self.links());
@@ -99,8 +103,8 @@ impl Mesh {
         distinct(all, MAX_CANDIDATES)
     }
 
-    /// Returns whether discovery is on, the connection limit has room for this peer, and a partial mesh has chosen it. A
-    /// peer that is reachable in no other way is always wanted.
+    /// Returns whether discovery is on, the connection limit has room for this peer, and a partial
+    /// mesh has chosen it. A peer that is reachable in no other way is always wanted.
     #[must_use]
     pub fn wants_connection(&self, peer: PeerName) -> bool {
         let is_lost = self.peers.get(peer).is_none() && self.address_book.may_dial(peer);
@@ -109,8 +113,8 @@ impl Mesh {
             && (is_lost || (is_chosen && self.targets.room(self.connections.len()) > 0))
     }
 
-    /// Returns the public addresses of this host that are on none of its interfaces: first those at which neighbours have
-    /// dialled it, then those at which they see it.
+    /// Returns the public addresses of this host that are on none of its interfaces: first those at
+    /// which neighbours have dialled it, then those at which they see it.
     #[must_use]
     pub fn public_addresses(&self) -> Vec<SocketAddr> {
         let dialled = self
@@ -137,7 +141,8 @@ impl Mesh {
 
     /// Announces the addresses of this host, if they have changed.
     pub(super) fn set_own_addresses(&mut self, now: Now, own: OwnAddresses) {
-        // Keep the translated addresses when no peer reports any: they are needed most once the peers that saw them are gone.
+        // Keep the translated addresses when no peer reports any: they are needed most once the
+        // peers that saw them are gone.
         if !own.translated.is_empty() || own.interfaces != self.own_addresses.interfaces {
             self.own_addresses = own;
         }
@@ -195,8 +200,8 @@ impl Mesh {
             .collect()
     }
 
-    /// Returns the addresses of a peer in the order of dialling. Those in use come before those that it merely has, so
-    /// that connections stay on the network that the user has chosen.
+    /// Returns the addresses of a peer in the order of dialling. Those in use come before those
+    /// that it merely has, so that connections stay on the network that the user has chosen.
     pub(super) fn candidates(
         &self,
         peer: PeerName,
@@ -224,7 +229,8 @@ impl Mesh {
 
         all.sort_by_key(|address| !self.targets.is_direct(*address));
 
-        // Skip this host's own addresses, which a peer can have too if its site uses the same private subnet.
+        // Skip this host's own addresses, which a peer can have too if its site uses the same
+        // private subnet.
         let all = proven.into_iter().chain(all).filter(|address| {
             address.port() != self.config.port
                 || !self.own_addresses.interfaces.contains(&address.ip())
@@ -249,7 +255,8 @@ impl Mesh {
         }
     }
 
-    /// Addresses of the peers that are connected to other peers, and should be connected to this one.
+    /// Addresses of the peers that are connected to other peers, and should be connected to this
+    /// one.
     pub(super) fn reported_addresses(&self, ports: &BTreeSet<u16>) -> Reported {
         if self.peers.is_partial() {
             let wanted = self
@@ -289,7 +296,8 @@ impl Mesh {
         // A placeholder has no nickname yet.
         let mut peers: Vec<_> = self.peers.iter().filter(|peer| peer.uid != 0).collect();
         if is_partial {
-            // Each host remembers a different pseudo-random subset, so that a single failure is unlikely to take out all peers that it knows.
+            // Each host remembers a different pseudo-random subset, so that a single failure is
+            // unlikely to take out all peers that it knows.
             let own = self.config.name.as_u64();
             peers.sort_by_cached_key(|peer| {
                 let is_remembered = self.address_book.get(peer.name).is_some();

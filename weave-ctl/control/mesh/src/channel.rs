@@ -8,22 +8,22 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::reconcile::Reconcile;
-use super::records::Limits;
-use super::signing::Keys;
+use super::records::ChannelLimits;
+use super::signing::MemberKeys;
 
-/// Data that a channel hands to the mesh for sending. Pending data may be merged with later data before
-/// [`Channel::encode`] turns it into bytes (wire.md 4.5). Shared, because the same item is queued for several
-/// neighbours.
+/// Data that a channel hands to the mesh for sending. Pending data may be merged with later data
+/// before [`Channel::encode`] turns it into bytes (wire.md 4.5). Shared, because the same item is
+/// queued for several neighbours.
 pub type GossipData = Arc<dyn Any + Send + Sync>;
 
-/// Error of a channel that rejects a neighbour's message. The connection is closed with this text as its reason, as
-/// Weave Net does.
+/// Error of a channel that rejects a neighbour's message. The connection is closed with this text
+/// as its reason, as Weave Net does.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Rejected(pub String);
+pub struct RejectedMessage(pub String);
 
 /// Outcome of a channel's handling of gossip or a broadcast: the data to pass on, if any.
-pub type Relayed = Result<Option<GossipData>, Rejected>;
+pub type Relayed = Result<Option<GossipData>, RejectedMessage>;
 
 /// Name of the channel for messages about paths (wire.md 14.2), which has a relay limit of its own.
 pub const PATHS_CHANNEL: &str = "weave-paths";
@@ -52,19 +52,21 @@ pub struct Neighbour {
 
 /// Peers that are reachable now, for decisions that need all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Membership {
+pub struct ReachablePeers {
     /// Names of all peers in the topology, including this one.
     pub peers: BTreeSet<PeerName>,
     /// Names of the directly connected peers.
     pub neighbours: BTreeSet<PeerName>,
-    /// True while the first attempt to connect to a direct peer (one named by the user) or a remembered peer is
-    /// pending.
+    /// True while the first attempt to connect to a direct peer (one named by the user) or a
+    /// remembered peer is pending.
     pub connecting: bool,
-    /// True if a direct peer was never reached: it may belong to a cluster that this peer does not see.
+    /// True if a direct peer was never reached: it may belong to a cluster that this peer does not
+    /// see.
     pub missing: bool,
     /// True if a remembered peer is unreachable, and has neither left nor been forgotten.
     pub absent: bool,
-    /// True if a peer was added so recently that other peers may not know it, or that more may follow.
+    /// True if a peer was added so recently that other peers may not know it, or that more may
+    /// follow.
     pub growing: bool,
 }
 
@@ -85,17 +87,17 @@ pub trait ChannelContext {
     /// Number of peers named by the user that may still be dialled (control.md 1.11 "Quorum").
     fn active_targets(&self) -> usize;
     /// Peers that are reachable now.
-    fn membership(&self) -> Membership;
+    fn membership(&self) -> ReachablePeers;
     /// Neighbour that sent the message being handled; `None` outside of message handling.
     fn neighbour(&self) -> Option<Neighbour> {
         None
     }
     /// Host keys; `None` if this host has none.
-    fn keys(&self) -> Option<&dyn Keys> {
+    fn keys(&self) -> Option<&dyn MemberKeys> {
         None
     }
     /// Returns the host keys, if only signed records count.
-    fn locked_keys(&self) -> Option<&dyn Keys> {
+    fn locked_keys(&self) -> Option<&dyn MemberKeys> {
         self.keys().filter(|keys| keys.is_locked())
     }
     /// Sends to one peer on this channel. Messages are queued when the current call returns.
@@ -111,12 +113,14 @@ pub trait ChannelContext {
 
 /// Named gossip channel (wire.md 4.1). Pure: time comes from the [`ChannelContext`].
 ///
-/// Anyone may have forged what a channel receives. A channel that stores records takes their versions and their room
-/// from [`crate::records`], and gets an attack in `tests/sim/tests/sim_forged.rs`.
+/// Anyone may have forged what a channel receives. A channel that stores records takes their
+/// versions and their room from [`crate::records`], and gets an attack in
+/// `tests/sim/tests/sim_forged.rs`.
 pub trait Channel {
     /// Returns the size limits of the channel.
-    fn limits(&self) -> Limits;
-    /// Handles a unicast (tag 5) addressed to this peer. In a locked cluster `from` is authentic, unlike that of a broadcast.
+    fn limits(&self) -> ChannelLimits;
+    /// Handles a unicast (tag 5) addressed to this peer. In a locked cluster `from` is authentic,
+    /// unlike that of a broadcast.
     ///
     /// # Errors
     /// Fails if the channel rejects the message, which closes the connection.
@@ -125,8 +129,9 @@ pub trait Channel {
         out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
-    ) -> Result<(), Rejected>;
-    /// Handles a broadcast (tag 6) and returns the data to forward along the tree of its originator `from`.
+    ) -> Result<(), RejectedMessage>;
+    /// Handles a broadcast (tag 6) and returns the data to forward along the tree of its originator
+    /// `from`.
     ///
     /// # Errors
     /// Fails if the channel rejects the message, which closes the connection.
@@ -136,7 +141,8 @@ pub trait Channel {
         from: PeerName,
         payload: &[u8],
     ) -> Relayed;
-    /// Handles gossip (tag 4) from a neighbour and returns the new data in it, to forward to random neighbours.
+    /// Handles gossip (tag 4) from a neighbour and returns the new data in it, to forward to random
+    /// neighbours.
     ///
     /// # Errors
     /// Fails if the channel rejects the message, which closes the connection.
@@ -158,17 +164,18 @@ pub trait Channel {
         let _ = neighbour;
         true
     }
-    /// Interface for synchronising single records with peers that support it; `None` if the channel cannot reconcile
-    /// now and sends its full state instead.
+    /// Interface for synchronising single records with peers that support it; `None` if the channel
+    /// cannot reconcile now and sends its full state instead.
     fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {
         None
     }
-    /// Handles the removal of a peer from the topology (wire.md 4.2.6). `nickname` is the last one that the
-    /// topology had for the peer; empty if it had none.
+    /// Handles the removal of a peer from the topology (wire.md 4.2.6). `nickname` is the last one
+    /// that the topology had for the peer; empty if it had none.
     fn on_peer_removed(&mut self, out: &mut dyn ChannelContext, peer: PeerName, nickname: &str);
 }
 
-/// Channels of one peer, by name. Messages on unknown channels are relayed (see `relayed_channels`).
+/// Channels of one peer, by name. Messages on unknown channels are relayed (see
+/// `relayed_channels`).
 pub trait Channels {
     /// Names of all channels, for periodic gossip.
     fn names(&self) -> Vec<&'static str>;

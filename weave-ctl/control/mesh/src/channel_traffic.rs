@@ -3,36 +3,36 @@
 use std::collections::BTreeMap;
 
 use super::core::Mesh;
-use super::events::Sent;
+use super::events::MessageCount;
 use super::gossip::TOPOLOGY;
-use super::message::Message;
-use super::reconcile::wire::Body;
+use super::message::MeshMessage;
+use super::reconcile::wire::ReconcileBody;
 
-/// Name under which all channels that this peer does not have are counted. Other peers can invent any number of channel
-/// names, so these get no counters of their own.
+/// Name under which all channels that this peer does not have are counted. Other peers can invent
+/// any number of channel names, so these get no counters of their own.
 pub(crate) const OTHERS: &str = "other";
 
 /// Messages on one channel since the start. Sizes are those of the payloads.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct ChannelTraffic {
     /// Full state and changes in the format of Weave Net: gossip and broadcasts sent.
-    pub(crate) full: Sent,
+    pub(crate) full: MessageCount,
     /// Digests sent.
-    pub(crate) digests: Sent,
+    pub(crate) digests: MessageCount,
     /// Lists of versions, announcements and requests sent.
-    pub(crate) lists: Sent,
+    pub(crate) lists: MessageCount,
     /// Single records sent.
-    pub(crate) records: Sent,
+    pub(crate) records: MessageCount,
     /// Unicasts sent by this peer itself.
-    pub(crate) unicasts: Sent,
+    pub(crate) unicasts: MessageCount,
     /// Received messages of all kinds.
-    pub received: Sent,
+    pub received: MessageCount,
 }
 
 impl ChannelTraffic {
     /// Returns the sent messages by kind.
     #[must_use]
-    pub fn sent(&self) -> [(&'static str, Sent); 5] {
+    pub fn sent(&self) -> [(&'static str, MessageCount); 5] {
         [
             ("full", self.full),
             ("digests", self.digests),
@@ -64,14 +64,15 @@ impl ChannelCounters {
         self.channel_mut(channel).unicasts.add(bytes);
     }
 
-    pub(super) fn reconcile(&mut self, channel: &str, body: &Body, bytes: usize) {
+    pub(super) fn reconcile(&mut self, channel: &str, body: &ReconcileBody, bytes: usize) {
         let traffic = self.channel_mut(channel);
         let sent = match body {
-            Body::Digest { .. } => &mut traffic.digests,
-            Body::Records(_) => &mut traffic.records,
-            Body::List(_) | Body::Request(_) | Body::Announce { .. } | Body::Full => {
-                &mut traffic.lists
-            }
+            ReconcileBody::Digest { .. } => &mut traffic.digests,
+            ReconcileBody::Records(_) => &mut traffic.records,
+            ReconcileBody::List(_)
+            | ReconcileBody::Request(_)
+            | ReconcileBody::Announce { .. }
+            | ReconcileBody::Full => &mut traffic.lists,
         };
         sent.add(bytes);
     }
@@ -80,11 +81,12 @@ impl ChannelCounters {
         self.channel_mut(channel).received.add(bytes);
     }
 
-    /// Counts a received message, except for reconcile messages: their channel is known only after decoding.
-    pub(super) fn count_received(&mut self, message: &Message) {
-        let (Message::Gossip(envelope)
-        | Message::Broadcast(envelope)
-        | Message::Unicast { envelope, .. }) = message
+    /// Counts a received message, except for reconcile messages: their channel is known only after
+    /// decoding.
+    pub(super) fn count_received(&mut self, message: &MeshMessage) {
+        let (MeshMessage::Gossip(envelope)
+        | MeshMessage::Broadcast(envelope)
+        | MeshMessage::Unicast { envelope, .. }) = message
         else {
             return;
         };
@@ -112,7 +114,7 @@ impl Mesh {
 mod tests {
     use weave_types::name::PeerName;
 
-    use super::super::message::Envelope;
+    use super::super::message::GossipEnvelope;
     use super::*;
 
     #[test]
@@ -125,7 +127,7 @@ mod tests {
             let source = PeerName::from_bytes(&[1; 6]).unwrap();
             let payload = vec![0; 5];
             let channel = channel.to_owned();
-            counters.count_received(&Message::Gossip(Envelope {
+            counters.count_received(&MeshMessage::Gossip(GossipEnvelope {
                 channel,
                 source,
                 payload,

@@ -1,9 +1,9 @@
 //! Admission of connections when the connection limit is reached.
 //!
-//! A full cluster must not lock out a peer that knows only this one, and unknown peers must not displace neighbours
-//! that carry traffic. So a new connection is admitted above the limit, and a neighbour is disconnected in exchange
-//! only once the new connection is established. A connection that does not become established makes room for the next
-//! one.
+//! A full cluster must not lock out a peer that knows only this one, and unknown peers must not
+//! displace neighbours that carry traffic. So a new connection is admitted above the limit, and a
+//! neighbour is disconnected in exchange only once the new connection is established. A connection
+//! that does not become established makes room for the next one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,9 +13,9 @@ use std::time::Duration;
 use weave_types::name::PeerName;
 
 use super::ConnId;
-use super::connection_table::Connection;
-use super::connections::Refusal;
-use super::core::{Call, CompletedHandshake, Mesh};
+use super::connection_table::MeshConnection;
+use super::connections::ConnectionRefusal;
+use super::core::{CompletedHandshake, Mesh, MeshCall};
 use super::routes::Edges;
 use super::targets::canonical;
 
@@ -31,16 +31,16 @@ impl Mesh {
     /// Enforces the connection limit for a new connection; may close one that is not established.
     pub(super) fn make_room(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         handshake: &CompletedHandshake,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ConnectionRefusal> {
         let limit = self.config.conn_limit;
         if limit == 0 || self.connections.len() < limit {
             return Ok(());
         }
 
         if let Some(conn) = self.find_replaceable(call, canonical(handshake.remote).ip()) {
-            self.close(call, conn, Refusal::Limit(limit).to_error());
+            self.close(call, conn, ConnectionRefusal::Limit(limit).to_error());
             return Ok(());
         }
 
@@ -48,14 +48,14 @@ impl Mesh {
         let known_to_others = self.routes.next_hop(newcomer, Edges::All).is_some();
         let has_extra_room = self.connections.len() < limit + extra_connections(limit);
         if known_to_others || !has_extra_room || self.least_needed(newcomer).is_none() {
-            return Err(Refusal::Limit(limit));
+            return Err(ConnectionRefusal::Limit(limit));
         }
 
         Ok(())
     }
 
     /// Closes one connection if a newly established one exceeds the limit.
-    pub(super) fn enforce_limit(&mut self, call: &mut Call<'_>, newcomer: ConnId) {
+    pub(super) fn enforce_limit(&mut self, call: &mut MeshCall<'_>, newcomer: ConnId) {
         let limit = self.config.conn_limit;
         let Some(remote) = self.connections.get(newcomer).map(|c| c.remote) else {
             return;
@@ -63,14 +63,14 @@ impl Mesh {
 
         if limit > 0 && self.connections.len() > limit {
             let conn = self.least_needed(remote).unwrap_or(newcomer);
-            self.close(call, conn, Refusal::Limit(limit).to_error());
+            self.close(call, conn, ConnectionRefusal::Limit(limit).to_error());
         }
     }
 
-    /// Returns a connection that is not established and may be closed for a new one from the address `newcomer`. Either
-    /// it has exceeded [`ESTABLISH_GRACE_PERIOD`], or its address has at least two more unestablished connections than
-    /// `newcomer` has.
-    fn find_replaceable(&self, call: &Call<'_>, newcomer: IpAddr) -> Option<ConnId> {
+    /// Returns a connection that is not established and may be closed for a new one from the
+    /// address `newcomer`. Either it has exceeded [`ESTABLISH_GRACE_PERIOD`], or its address has at
+    /// least two more unestablished connections than `newcomer` has.
+    fn find_replaceable(&self, call: &MeshCall<'_>, newcomer: IpAddr) -> Option<ConnId> {
         let counts = self.count_by_address(|c| !c.established);
         let count = |ip: IpAddr| counts.get(&ip).copied().unwrap_or_default();
         let candidates = self.connections.iter().filter(|(_, c)| {
@@ -83,10 +83,11 @@ impl Mesh {
         Some(conn)
     }
 
-    /// Returns the connection to close in favour of `newcomer`, a peer that is reachable in no other way: that of the
-    /// neighbour with the most connections, provided it stays reachable through another. An attacker could invent any number of such
-    /// isolated peers. Once they exceed half of the limit, one of them is closed instead: the newest from the address
-    /// that has the most.
+    /// Returns the connection to close in favour of `newcomer`, a peer that is reachable in no
+    /// other way: that of the neighbour with the most connections, provided it stays reachable
+    /// through another. An attacker could invent any number of such isolated peers. Once they
+    /// exceed half of the limit, one of them is closed instead: the newest from the address that
+    /// has the most.
     fn least_needed(&self, newcomer: PeerName) -> Option<ConnId> {
         let counts = self.count_by_address(|c| self.is_isolated(c, newcomer));
         if counts.values().sum::<usize>() > self.config.conn_limit / 2 {
@@ -120,20 +121,24 @@ impl Mesh {
     }
 
     /// Returns the number of connections that the remote peer has.
-    fn remote_degree(&self, connection: &Connection) -> usize {
+    fn remote_degree(&self, connection: &MeshConnection) -> usize {
         self.peers
             .get(connection.remote)
             .map_or(0, |peer| peer.connections.len())
     }
 
-    /// Returns whether a connection is established, and is the only one of a neighbour other than `newcomer`.
-    fn is_isolated(&self, connection: &Connection, newcomer: PeerName) -> bool {
+    /// Returns whether a connection is established, and is the only one of a neighbour other than
+    /// `newcomer`.
+    fn is_isolated(&self, connection: &MeshConnection, newcomer: PeerName) -> bool {
         connection.established
             && connection.remote != newcomer
             && self.remote_degree(connection) <= 1
     }
 
-    fn count_by_address(&self, matches: impl Fn(&Connection) -> bool) -> BTreeMap<IpAddr, usize> {
+    fn count_by_address(
+        &self,
+        matches: impl Fn(&MeshConnection) -> bool,
+    ) -> BTreeMap<IpAddr, usize> {
         let mut counts = BTreeMap::new();
         for connection in self.connections.values().filter(|c| matches(c)) {
             *counts.entry(connection.remote_addr.ip()).or_default() += 1;

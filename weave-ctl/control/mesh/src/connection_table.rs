@@ -7,17 +7,17 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::ConnId;
-use super::name_claim::Claim;
-use super::queue::Queue;
+use super::name_claim::PeerNameClaim;
+use super::queue::SendQueue;
 use super::token_bucket::TokenBucket;
 
 /// Connection that is part of the mesh.
-pub(super) struct Connection {
+pub(super) struct MeshConnection {
     pub(super) remote: PeerName,
     pub(super) remote_addr: SocketAddr,
     pub(super) remote_uid: u64,
     /// The remote's claim to its name; Weave Net does not send one.
-    pub(super) claim: Option<Claim>,
+    pub(super) claim: Option<PeerNameClaim>,
     /// Start of the connection, in Unix seconds.
     pub(super) since: u64,
     /// Time of the latest message.
@@ -41,7 +41,7 @@ pub(super) struct Connection {
     pub(super) heartbeat_at: Now,
     /// Checksum of the remote's records, from its latest heartbeat.
     pub(super) checksum: Option<u64>,
-    pub(super) queue: Queue,
+    pub(super) queue: SendQueue,
     /// Rate limit of the messages relayed for the remote.
     pub(super) relays: TokenBucket,
     /// The same for unicasts about paths, which must not crowd out other gossip.
@@ -51,31 +51,32 @@ pub(super) struct Connection {
 /// Connections of the mesh, at most one with each peer.
 #[derive(Default)]
 pub(super) struct ConnectionTable {
-    by_id: BTreeMap<ConnId, Connection>,
+    by_id: BTreeMap<ConnId, MeshConnection>,
     by_peer: BTreeMap<PeerName, ConnId>,
-    /// Peer whose connection is being admitted: it stays in the topology while an earlier connection with it is closed.
+    /// Peer whose connection is being admitted: it stays in the topology while an earlier
+    /// connection with it is closed.
     pub(super) admitting: Option<PeerName>,
     /// UIDs of the latest established connections that have ended, the newest last.
     pub(super) lost: std::collections::VecDeque<u64>,
 }
 
 impl ConnectionTable {
-    pub(super) fn insert(&mut self, conn: ConnId, connection: Connection) {
+    pub(super) fn insert(&mut self, conn: ConnId, connection: MeshConnection) {
         self.by_peer.insert(connection.remote, conn);
         self.by_id.insert(conn, connection);
     }
 
-    pub(super) fn remove(&mut self, conn: ConnId) -> Option<Connection> {
+    pub(super) fn remove(&mut self, conn: ConnId) -> Option<MeshConnection> {
         let connection = self.by_id.remove(&conn)?;
         self.by_peer.remove(&connection.remote);
         Some(connection)
     }
 
-    pub(super) fn get(&self, conn: ConnId) -> Option<&Connection> {
+    pub(super) fn get(&self, conn: ConnId) -> Option<&MeshConnection> {
         self.by_id.get(&conn)
     }
 
-    pub(super) fn get_mut(&mut self, conn: ConnId) -> Option<&mut Connection> {
+    pub(super) fn get_mut(&mut self, conn: ConnId) -> Option<&mut MeshConnection> {
         self.by_id.get_mut(&conn)
     }
 
@@ -83,7 +84,8 @@ impl ConnectionTable {
         self.by_id.contains_key(&conn)
     }
 
-    /// Returns whether a connection exists, and its queue has room for a relayed message of this size.
+    /// Returns whether a connection exists, and its queue has room for a relayed message of this
+    /// size.
     pub(super) fn has_room_to_relay(&self, conn: ConnId, bytes: usize) -> bool {
         self.get(conn)
             .is_some_and(|c| c.queue.has_room_to_relay(bytes))
@@ -95,7 +97,7 @@ impl ConnectionTable {
     }
 
     /// Returns the connection with a peer.
-    pub(super) fn with_peer(&self, peer: PeerName) -> Option<(ConnId, &Connection)> {
+    pub(super) fn with_peer(&self, peer: PeerName) -> Option<(ConnId, &MeshConnection)> {
         let conn = self.id_of(peer)?;
         Some((conn, self.get(conn)?))
     }
@@ -105,19 +107,19 @@ impl ConnectionTable {
         self.by_peer.keys().copied()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (ConnId, &Connection)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (ConnId, &MeshConnection)> {
         self.by_id
             .iter()
             .map(|(conn, connection)| (*conn, connection))
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (ConnId, &mut Connection)> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (ConnId, &mut MeshConnection)> {
         self.by_id
             .iter_mut()
             .map(|(conn, connection)| (*conn, connection))
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &Connection> {
+    pub(super) fn values(&self) -> impl Iterator<Item = &MeshConnection> {
         self.by_id.values()
     }
 

@@ -1,13 +1,14 @@
 //! Connections of the mesh: admission, tie-break, closing (wire.md 2.7, 2.8, 2.10).
 //!
 //! # States
-//! The mesh learns of a connection when its handshake is complete, and *refuses* or *admits* it. An admitted
-//! connection becomes *established* once an overlay works, and is forgotten when it closes.
+//! The mesh learns of a connection when its handshake is complete, and *refuses* or *admits* it. An
+//! admitted connection becomes *established* once an overlay works, and is forgotten when it
+//! closes.
 //!
 //! # Invariants
 //! - There is at most one connection to each peer, and none to a peer with this peer's name.
-//! - Of two connections to one peer, a dead one loses; otherwise TCP wins over UDP, and then the lower connection UID,
-//!   so both ends keep the same one.
+//! - Of two connections to one peer, a dead one loses; otherwise TCP wins over UDP, and then the
+//!   lower connection UID, so both ends keep the same one.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,19 +19,19 @@ use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::name::PeerName;
 
 use super::ConnId;
-use super::connection_table::Connection;
-use super::core::{Call, CompletedHandshake, GARBAGE_DELAY, Mesh, Output};
+use super::connection_table::MeshConnection;
+use super::core::{CompletedHandshake, GARBAGE_DELAY, Mesh, MeshCall, MeshOutput};
 use super::gossip::{PendingGossip, TOPOLOGY};
 use super::handshake::Dialect;
-use super::message::Message;
-use super::name_claim::{Claim, NameHolder, Standing};
+use super::message::MeshMessage;
+use super::name_claim::{ClusterStanding, NameHolder, PeerNameClaim};
 use super::peers::MAX_PEERS;
-use super::queue::{Item, Queue, Slot};
+use super::queue::{QueueItem, QueueSlot, SendQueue};
 use super::reconcile::pending::DigestSize;
 use super::reconcile::{FEATURE, FEATURE_VALUE};
 use super::routes::Edges;
 use super::summary::{ConnectionSummary, PeerSummary};
-use super::targets::{self, AttemptEnd, Effort, OpenConnection};
+use super::targets::{self, AttemptEnd, DialEffort, OpenConnection};
 use super::token_bucket::TokenBucket;
 use super::udp::TOPOLOGY_ADDRESS;
 
@@ -41,7 +42,7 @@ const MAX_LOST: usize = 32;
 
 /// Reasons why a connection is not admitted to the mesh (texts of wire.md 2.7, 2.8).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum ConnectionRefusal {
     #[error("Found unknown remote name: {0} at {1}")]
     UnknownName(PeerName, SocketAddr),
     #[error("local \"{0}\" and remote \"{1}\" peer names collision")]
@@ -58,7 +59,7 @@ pub(super) enum Refusal {
     PeerLimit,
 }
 
-impl Refusal {
+impl ConnectionRefusal {
     pub(super) fn to_error(&self) -> ConnectionError {
         let kind = match self {
             Self::Collision(..) | Self::Taken(_) => ErrorKind::NameCollision,
@@ -72,7 +73,9 @@ impl Refusal {
 }
 
 impl Mesh {
-    /// Returns the handshake feature that lists the connections which this host has lost. Without it, a peer cannot tell that its old connection is dead after NAT has given this host another address.
+    /// Returns the handshake feature that lists the connections which this host has lost. Without
+    /// it, a peer cannot tell that its old connection is dead after NAT has given this host another
+    /// address.
     #[must_use]
     pub fn lost_connections(&self) -> Option<(String, String)> {
         let uids: Vec<_> = self
@@ -85,7 +88,7 @@ impl Mesh {
     }
 
     #[tracing::instrument(name = "handshake", skip_all, fields(address = %handshake.remote))]
-    pub(super) fn on_handshake(&mut self, call: &mut Call<'_>, handshake: CompletedHandshake) {
+    pub(super) fn on_handshake(&mut self, call: &mut MeshCall<'_>, handshake: CompletedHandshake) {
         let conn = handshake.conn;
         let mut dialled = handshake.dialled.map(targets::canonical);
         if handshake.is_over_udp
@@ -136,10 +139,10 @@ impl Mesh {
     /// Runs all admission checks in order; may close an earlier connection in favour of this one.
     fn admit(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         handshake: &CompletedHandshake,
         dialled: Option<SocketAddr>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ConnectionRefusal> {
         let theirs = &handshake.features;
         let own = self.config.name;
         let may_be_unknown = !handshake.outbound
@@ -153,16 +156,19 @@ impl Mesh {
                 self.address_book.remove_address(target);
             }
             let remote = targets::canonical(handshake.remote);
-            return Err(Refusal::UnknownName(theirs.name, remote));
+            return Err(ConnectionRefusal::UnknownName(theirs.name, remote));
         }
 
         if theirs.name == own && theirs.uid == self.config.uid {
-            return Err(Refusal::Ourself);
+            return Err(ConnectionRefusal::Ourself);
         }
         if theirs.name == own {
             self.on_collision(call.now, handshake);
             let remote = format!("{}({})", theirs.name, theirs.nickname);
-            return Err(Refusal::Collision(self.peers.full_name(own), remote));
+            return Err(ConnectionRefusal::Collision(
+                self.peers.full_name(own),
+                remote,
+            ));
         }
 
         let full_name = if known {
@@ -172,13 +178,14 @@ impl Mesh {
         };
         if self.is_contested(handshake) {
             self.report_collision(call.now, handshake);
-            return Err(Refusal::Taken(full_name));
+            return Err(ConnectionRefusal::Taken(full_name));
         }
 
-        let multiple = Refusal::Multiple(full_name, self.peers.full_name(own));
+        let multiple = ConnectionRefusal::Multiple(full_name, self.peers.full_name(own));
         let uid = handshake.our_conn_id ^ theirs.conn_id;
         if let Some((old_conn, old)) = self.connections.with_peer(theirs.name) {
-            // A dead connection always loses. Otherwise TCP wins, and then the lower connection UID.
+            // A dead connection always loses. Otherwise TCP wins, and then the lower connection
+            // UID.
             let mut lost = theirs
                 .extra
                 .get(FEATURE_LOST)
@@ -200,28 +207,28 @@ impl Mesh {
 
         self.make_room(call, handshake)?;
         if self.peers.get(theirs.name).is_none() && self.peers.is_full() {
-            return Err(Refusal::PeerLimit);
+            return Err(ConnectionRefusal::PeerLimit);
         }
 
         Ok(())
     }
 
-    /// Returns whether the remote has the name of another neighbour that is alive. A restarted peer also finds its name
-    /// in use, by the leftover connection of its earlier process. But both processes then have the same instance
-    /// number, and the earlier one never connects again.
+    /// Returns whether the remote has the name of another neighbour that is alive. A restarted peer
+    /// also finds its name in use, by the leftover connection of its earlier process. But both
+    /// processes then have the same instance number, and the earlier one never connects again.
     fn is_contested(&self, handshake: &CompletedHandshake) -> bool {
         let theirs = &handshake.features;
         let Some((_, old)) = self.connections.with_peer(theirs.name) else {
             return false;
         };
-        let (Some(held), Some(new)) = (old.claim, Claim::from_features(theirs)) else {
+        let (Some(held), Some(new)) = (old.claim, PeerNameClaim::from_features(theirs)) else {
             return false;
         };
         held.uid != new.uid && (held.instance != new.instance || old.replaced_uid == Some(new.uid))
     }
 
-    /// Tells both peers with the same name about each other, so that both come to the same decision (see
-    /// `name_claim`). The first one stays connected until then.
+    /// Tells both peers with the same name about each other, so that both come to the same decision
+    /// (see `name_claim`). The first one stays connected until then.
     fn report_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
         let theirs = &handshake.features;
         let nickname = self.peers.get(theirs.name).map(|p| p.nickname.clone());
@@ -229,14 +236,14 @@ impl Mesh {
             return;
         };
 
-        // The claim sent at the start of the connection is out of date: the peer belongs to this cluster by
-        // now.
-        let held = old.claim.map(|claim| Claim {
-            standing: claim.standing.min(Standing::Member(old.since)),
+        // The claim sent at the start of the connection is out of date: the peer belongs to this
+        // cluster by now.
+        let held = old.claim.map(|claim| PeerNameClaim {
+            standing: claim.standing.min(ClusterStanding::Member(old.since)),
             ..claim
         });
 
-        let new = Claim::from_features(theirs);
+        let new = PeerNameClaim::from_features(theirs);
         let newcomer_yields = new.is_some_and(|new| new.yields_to(held.as_ref()));
         let first = held.map(|claim| NameHolder {
             yields: newcomer_yields,
@@ -257,17 +264,17 @@ impl Mesh {
 
         if let Some((first, second)) = first.zip(second) {
             let conn = handshake.conn;
-            let body = Message::NameTaken(Box::new(first)).encode();
-            self.out.push(Output::SendAndClose { conn, body });
+            let body = MeshMessage::NameTaken(Box::new(first)).encode();
+            self.out.push(MeshOutput::SendAndClose { conn, body });
             if let Some(connection) = self.connections.get_mut(old_conn) {
                 connection.contested_at.get_or_insert(now);
             }
-            self.send(old_conn, Message::NameTaken(Box::new(second)).encode());
+            self.send(old_conn, MeshMessage::NameTaken(Box::new(second)).encode());
         }
     }
 
-    /// Returns the address at which the remote end of a connection presumably listens. Only a peer that was dialled has
-    /// shown its port.
+    /// Returns the address at which the remote end of a connection presumably listens. Only a peer
+    /// that was dialled has shown its port.
     pub(super) fn listen_address(&self, remote: SocketAddr, outbound: bool) -> SocketAddr {
         let port = if outbound {
             remote.port()
@@ -277,11 +284,17 @@ impl Mesh {
         SocketAddr::new(remote.ip().to_canonical(), port)
     }
 
-    fn refuse(&mut self, now: Now, conn: ConnId, dialled: Option<SocketAddr>, refusal: &Refusal) {
+    fn refuse(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        dialled: Option<SocketAddr>,
+        refusal: &ConnectionRefusal,
+    ) {
         tracing::info!(target: crate::sanitize::STRANGER, %refusal, "connection refused");
         let outcome = match refusal {
-            Refusal::Ourself => AttemptEnd::Permanent,
-            Refusal::Collision(..) if !self.collision_may_end() => AttemptEnd::Permanent,
+            ConnectionRefusal::Ourself => AttemptEnd::Permanent,
+            ConnectionRefusal::Collision(..) if !self.collision_may_end() => AttemptEnd::Permanent,
             _ => AttemptEnd::Failed,
         };
 
@@ -290,15 +303,15 @@ impl Mesh {
                 .record_end(now, target, outcome, refusal.to_error(), &mut self.rng);
         }
 
-        self.statistics.terminations += u64::from(*refusal != Refusal::Ourself);
+        self.statistics.terminations += u64::from(*refusal != ConnectionRefusal::Ourself);
         self.timers.dial = Some(now);
         let reason = refusal.to_string();
-        self.out.push(Output::Close { conn, reason });
+        self.out.push(MeshOutput::Close { conn, reason });
     }
 
     fn add_connection(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         handshake: CompletedHandshake,
         dialled: Option<SocketAddr>,
         replaced_uid: Option<u64>,
@@ -313,7 +326,8 @@ impl Mesh {
         let is_over_udp = handshake.is_over_udp;
 
         if is_over_udp {
-            // The address is of no use to TCP, but `forget` and `rmpeer` need an entry for the peer.
+            // The address is of no use to TCP, but `forget` and `rmpeer` need an entry for the
+            // peer.
             self.update_address_book(call.unix_now);
         } else {
             self.address_book.record_connection(
@@ -351,11 +365,11 @@ impl Mesh {
             .get(FEATURE)
             .is_some_and(|f| f == FEATURE_VALUE);
 
-        let mut connection = Connection {
+        let mut connection = MeshConnection {
             remote,
             remote_addr,
             remote_uid: features.uid,
-            claim: Claim::from_features(&features),
+            claim: PeerNameClaim::from_features(&features),
             since: unix,
             last_received: call.now,
             contested_at: None,
@@ -371,7 +385,7 @@ impl Mesh {
             reconciles,
             heartbeat_at: call.now,
             checksum: None,
-            queue: Queue::default(),
+            queue: SendQueue::default(),
             relays: TokenBucket::new(call.now),
             paths_relays: TokenBucket::new(call.now),
         };
@@ -395,7 +409,7 @@ impl Mesh {
             });
         });
 
-        self.out.push(Output::Added {
+        self.out.push(MeshOutput::Added {
             conn,
             conn_uid: uid,
             features: Box::new(features),
@@ -413,27 +427,33 @@ impl Mesh {
     }
 
     /// Sends the full state of all channels to a neighbour that may know nothing (wire.md 2.10).
-    fn send_full_state(&mut self, call: &mut Call<'_>, conn: ConnId) {
-        self.put(call, conn, (TOPOLOGY.into(), Slot::Gossip), Item::AllPeers);
+    fn send_full_state(&mut self, call: &mut MeshCall<'_>, conn: ConnId) {
+        self.put(
+            call,
+            conn,
+            (TOPOLOGY.into(), QueueSlot::Gossip),
+            QueueItem::AllPeers,
+        );
         self.send_full_channels(call, conn);
     }
 
-    pub(super) fn send_full_channels(&mut self, call: &mut Call<'_>, conn: ConnId) {
+    pub(super) fn send_full_channels(&mut self, call: &mut MeshCall<'_>, conn: ConnId) {
         for name in call.channels.names() {
             if let Some(data) = self.full_state(call, name) {
                 self.put(
                     call,
                     conn,
-                    (Arc::from(name), Slot::Gossip),
-                    Item::Data(data),
+                    (Arc::from(name), QueueSlot::Gossip),
+                    QueueItem::Data(data),
                 );
             }
         }
     }
 
-    /// Sends digests (checksums of the gossip state) to a neighbour that supports reconciliation. Only the end that
-    /// dialled sends the digest of the topology, because one digest starts an exchange in both directions.
-    fn begin_reconciling(&mut self, call: &mut Call<'_>, conn: ConnId, outbound: bool) {
+    /// Sends digests (checksums of the gossip state) to a neighbour that supports reconciliation.
+    /// Only the end that dialled sends the digest of the topology, because one digest starts an
+    /// exchange in both directions.
+    fn begin_reconciling(&mut self, call: &mut MeshCall<'_>, conn: ConnId, outbound: bool) {
         if outbound {
             let digest = Some(DigestSize::Long);
             self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| pending.digest = digest);
@@ -441,21 +461,23 @@ impl Mesh {
         self.send_full_channels(call, conn);
     }
 
-    /// Sends the full state of a channel to a neighbour that has requested it because it cannot reconcile.
-    pub(super) fn send_full(&mut self, call: &mut Call<'_>, conn: ConnId, channel: &Arc<str>) {
+    /// Sends the full state of a channel to a neighbour that has requested it because it cannot
+    /// reconcile.
+    pub(super) fn send_full(&mut self, call: &mut MeshCall<'_>, conn: ConnId, channel: &Arc<str>) {
         if let Some(data) = self.full_state(call, channel) {
-            let key = (Arc::clone(channel), Slot::Gossip);
-            self.put_item(conn, key, Item::Data(data), call.channels.get(channel));
+            let key = (Arc::clone(channel), QueueSlot::Gossip);
+            self.put_item(conn, key, QueueItem::Data(data), call.channels.get(channel));
         }
     }
 
-    pub(super) fn on_established(&mut self, call: &mut Call<'_>, conn: ConnId) {
+    pub(super) fn on_established(&mut self, call: &mut MeshCall<'_>, conn: ConnId) {
         let Some(connection) = self.connections.get_mut(conn).filter(|c| !c.established) else {
             return;
         };
 
         connection.established = true;
-        // Membership begins only now, because a neighbour may still refuse a connection that was added here.
+        // Membership begins only now, because a neighbour may still refuse a connection that was
+        // added here.
         let unix = u64::try_from(call.unix_now).unwrap_or_default();
         self.lifecycle.member_since.get_or_insert(unix);
 
@@ -473,9 +495,9 @@ impl Mesh {
     }
 
     /// Closes a connection from this end.
-    pub(super) fn close(&mut self, call: &mut Call<'_>, conn: ConnId, reason: ConnectionError) {
+    pub(super) fn close(&mut self, call: &mut MeshCall<'_>, conn: ConnId, reason: ConnectionError) {
         if self.connections.contains(conn) {
-            self.out.push(Output::Close {
+            self.out.push(MeshOutput::Close {
                 conn,
                 reason: reason.to_string(),
             });
@@ -485,7 +507,7 @@ impl Mesh {
 
     pub(super) fn remove_connection(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         conn: ConnId,
         error: ConnectionError,
     ) {
@@ -512,7 +534,7 @@ impl Mesh {
         self.short_ids_changed(call.now, &[indirect]);
         self.peers
             .change_own(|own| own.connections.retain(|l| l.name != remote));
-        self.out.push(Output::Removed { conn, remote });
+        self.out.push(MeshOutput::Removed { conn, remote });
 
         match connection.dialled {
             Some(target) if is_released => self.targets.record_release(call.now, target),
@@ -526,7 +548,8 @@ impl Mesh {
         self.collect_garbage(call);
         self.topology_changed(call.now);
         if connection.is_over_udp || is_released {
-            // The messages that repair the path need the relay at once, and a release must not interrupt relaying.
+            // The messages that repair the path need the relay at once, and a release must not
+            // interrupt relaying.
             self.timers.routes = Some(call.now);
         }
 
@@ -535,13 +558,13 @@ impl Mesh {
 
     pub(super) fn dial_failed(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         target: SocketAddr,
         error: ConnectionError,
         connected: bool,
     ) {
         let target = targets::canonical(target);
-        if connected || self.targets.effort(target) == Effort::Full {
+        if connected || self.targets.effort(target) == DialEffort::Full {
             tracing::info!(%target, %error, "dial failed");
         }
 
@@ -557,7 +580,7 @@ impl Mesh {
         self.timers.dial.get_or_insert(call.now);
     }
 
-    pub(super) fn shutdown(&mut self, call: &mut Call<'_>) {
+    pub(super) fn shutdown(&mut self, call: &mut MeshCall<'_>) {
         self.lifecycle.stopped = true;
         let all: Vec<ConnId> = self.connections.iter().map(|(conn, _)| conn).collect();
         for conn in all {
@@ -585,7 +608,8 @@ impl Mesh {
             .absent_addresses(|name| self.peers.get(name).is_some())
     }
 
-    /// Removes peers, given as in `weave connect`, from the peers to be dialled, including remembered ones.
+    /// Removes peers, given as in `weave connect`, from the peers to be dialled, including
+    /// remembered ones.
     pub(super) fn forget_peers(&mut self, texts: &[String]) {
         for text in texts {
             let given = text

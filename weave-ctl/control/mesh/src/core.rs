@@ -1,7 +1,9 @@
-//! State machine of the mesh of one peer: takes inputs and returns outputs, without a clock or a socket.
+//! State machine of the mesh of one peer: takes inputs and returns outputs, without a clock or a
+//! socket.
 //!
-//! The driver calls [`Mesh::handle`] for every event, and with [`Input::Tick`] at [`Mesh::next_deadline`]. It carries
-//! out the outputs in order. After [`Output::Ready`] it fetches the messages to send with [`Mesh::poll_send`].
+//! The driver calls [`Mesh::handle`] for every event, and with [`MeshInput::Tick`] at
+//! [`Mesh::next_deadline`]. It carries out the outputs in order. After [`MeshOutput::Ready`] it
+//! fetches the messages to send with [`Mesh::poll_send`].
 //!
 //! # States
 //! The mesh is *running* until its shutdown. Once *stopped*, it ignores inputs and has no deadline.
@@ -27,22 +29,22 @@ use super::candidates::{AddressSettings, OwnAddresses};
 use super::channel::Channels;
 use super::channel_traffic::ChannelCounters;
 use super::connection_table::ConnectionTable;
-use super::dialling::Dialling;
-pub use super::events::{CompletedHandshake, Config, Counters, Input, Output};
-use super::flooding::Flooding;
+use super::dialling::DialState;
+pub use super::events::{CompletedHandshake, Config, MeshCounters, MeshInput, MeshOutput};
+use super::flooding::FloodQueue;
 use super::gossip::{PendingGossip, TOPOLOGY};
 use super::name_collisions::NameConflict;
-use super::neighbours::{MIN_NEIGHBOURS, Neighbours};
-use super::peers::Peers;
+use super::neighbours::{MIN_NEIGHBOURS, NeighbourSelection};
+use super::peers::TopologyTable;
 use super::reconcile::exchange::PendingRequests;
 use super::reconcile::pending::DigestSize;
 use super::relayed_channels::RelayedChannels;
 use super::routes::Routes;
-use super::short_ids::Effect;
-use super::signed_unicasts::Replays;
-use super::signing::Keys;
+use super::short_ids::ClaimEffect;
+use super::signed_unicasts::ReplayWindows;
+use super::signing::MemberKeys;
 use super::summary::PeerSummary;
-use super::targets::{ResolvedPeer, Targets, canonical};
+use super::targets::{DialTargets, ResolvedPeer, canonical};
 use super::udp::UdpPeers;
 
 /// Interval at which the full state of every channel goes to random neighbours (wire.md 4.2.4).
@@ -51,21 +53,24 @@ pub(crate) const GOSSIP_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) const UPDATE_DELAY: Duration = Duration::from_secs(1);
 /// Delay between an applied update and the removal of unreachable peers (wire.md 4.2.6).
 pub(crate) const GARBAGE_DELAY: Duration = Duration::from_secs(1);
-/// Delay of a topology update per known peer: in a small mesh there is little to collect into one update.
+/// Delay of a topology update per known peer: in a small mesh there is little to collect into one
+/// update.
 const UPDATE_DELAY_PER_PEER: Duration = Duration::from_millis(10);
-/// Delay between the first topology change and the recalculation of routes (wire.md 4.4) and dial targets.
+/// Delay between the first topology change and the recalculation of routes (wire.md 4.4) and dial
+/// targets.
 pub(crate) const ROUTES_DELAY: Duration = Duration::from_millis(100);
 /// Delay for each peer, in meshes where that is longer.
 const ROUTES_DELAY_PER_PEER: Duration = Duration::from_millis(6);
 /// Longest delay of the recalculation.
 const MAX_ROUTES_DELAY: Duration = Duration::from_secs(1);
 
-/// Minimum time between two changes of the local short ID while this peer still owns its current one.
+/// Minimum time between two changes of the local short ID while this peer still owns its current
+/// one.
 const SHORT_ID_CHANGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Deadlines of periodic and delayed tasks; `None` if not scheduled.
 #[derive(Debug, Default)]
-pub(super) struct Timers {
+pub(super) struct MeshTimers {
     pub(super) gossip: Now,
     pub(super) update: Option<Now>,
     /// Peers to include in the next topology update besides this one.
@@ -74,12 +79,13 @@ pub(super) struct Timers {
     pub(super) routes: Option<Now>,
     pub(super) dial: Option<Now>,
     pub(super) prune: Option<Now>,
-    /// Earliest deadline of any connection or target, so that a message need not look at all of them.
+    /// Earliest deadline of any connection or target, so that a message need not look at all of
+    /// them.
     pub(super) scan: Option<Now>,
 }
 
 /// Time and channels passed into one call of the mesh.
-pub(super) struct Call<'a> {
+pub(super) struct MeshCall<'a> {
     pub(super) now: Now,
     pub(super) unix_now: i64,
     /// Connection whose message is being handled.
@@ -87,7 +93,7 @@ pub(super) struct Call<'a> {
     pub(super) channels: &'a mut dyn Channels,
 }
 
-impl<'a> Call<'a> {
+impl<'a> MeshCall<'a> {
     pub(super) fn new(now: Now, unix_now: i64, channels: &'a mut dyn Channels) -> Self {
         Self {
             now,
@@ -100,7 +106,7 @@ impl<'a> Call<'a> {
 
 /// Progress of this peer from its start to its shutdown.
 #[derive(Debug, Default)]
-pub(super) struct Lifecycle {
+pub(super) struct MeshLifecycle {
     /// Start of the membership in a cluster, in Unix seconds.
     pub(super) member_since: Option<u64>,
     /// Time at which the topology last gained a peer.
@@ -114,10 +120,10 @@ pub(super) struct Lifecycle {
 
 /// Counters for status and metrics.
 #[derive(Debug, Default)]
-pub(super) struct Statistics {
+pub(super) struct MeshStatistics {
     /// Number of connections that ended, except those to this peer itself.
     pub(super) terminations: u64,
-    pub(super) counters: Counters,
+    pub(super) counters: MeshCounters,
     pub(super) traffic: ChannelCounters,
 }
 
@@ -125,31 +131,31 @@ pub(super) struct Statistics {
 pub struct Mesh {
     pub(super) config: Config,
     pub(super) rng: SmallRng,
-    pub(super) timers: Timers,
-    pub(super) lifecycle: Lifecycle,
-    pub(super) statistics: Statistics,
-    pub(super) peers: Peers,
+    pub(super) timers: MeshTimers,
+    pub(super) lifecycle: MeshLifecycle,
+    pub(super) statistics: MeshStatistics,
+    pub(super) peers: TopologyTable,
     pub(super) routes: Routes,
     pub(super) name_conflict: NameConflict,
-    pub(super) targets: Targets,
+    pub(super) targets: DialTargets,
     pub(super) address_book: AddressBook,
     pub(super) address_settings: AddressSettings,
     pub(super) own_addresses: OwnAddresses,
-    pub(super) dialling: Dialling,
-    pub(super) neighbours: Neighbours,
+    pub(super) dialling: DialState,
+    pub(super) neighbours: NeighbourSelection,
     /// Checksum of all records, as of the latest heartbeat or periodic gossip.
     pub(super) checksum: u64,
     pub(super) connections: ConnectionTable,
     pub(super) relayed_channels: RelayedChannels,
-    pub(super) replays: Replays,
+    pub(super) replays: ReplayWindows,
     pub(super) udp: UdpPeers,
     pub(super) pending_gossip: PendingGossip,
-    pub(super) flooding: Flooding,
+    pub(super) flooding: FloodQueue,
     /// Records and full states requested from neighbours.
     pub(super) requests: PendingRequests,
     /// Connections to close at the end of the call, with the reasons.
     pub(super) to_close: Vec<(ConnId, String)>,
-    pub(super) out: Vec<Output>,
+    pub(super) out: Vec<MeshOutput>,
 }
 
 /// Clears a timer if it has expired, and returns whether it had.
@@ -167,31 +173,31 @@ impl Mesh {
             config.uid,
             Some(config.short_id),
         );
-        let peers = Peers::new(own);
+        let peers = TopologyTable::new(own);
         Self {
             rng: SmallRng::seed_from_u64(config.seed),
-            timers: Timers {
+            timers: MeshTimers {
                 gossip: now + GOSSIP_INTERVAL,
-                ..Timers::default()
+                ..MeshTimers::default()
             },
-            lifecycle: Lifecycle::default(),
-            statistics: Statistics::default(),
+            lifecycle: MeshLifecycle::default(),
+            statistics: MeshStatistics::default(),
             routes: Routes::compute(&peers, config.name),
             peers,
             name_conflict: NameConflict::default(),
-            targets: Targets::new(config.port, config.conn_limit),
+            targets: DialTargets::new(config.port, config.conn_limit),
             address_book: AddressBook::default(),
             address_settings: AddressSettings::default(),
             own_addresses: OwnAddresses::default(),
-            dialling: Dialling::default(),
-            neighbours: Neighbours::default(),
+            dialling: DialState::default(),
+            neighbours: NeighbourSelection::default(),
             checksum: 0,
             connections: ConnectionTable::default(),
             relayed_channels: RelayedChannels::default(),
-            replays: Replays::default(),
+            replays: ReplayWindows::default(),
             udp: UdpPeers::default(),
             pending_gossip: PendingGossip::default(),
-            flooding: Flooding::default(),
+            flooding: FloodQueue::default(),
             requests: PendingRequests::default(),
             to_close: Vec::new(),
             out: Vec::new(),
@@ -199,25 +205,28 @@ impl Mesh {
         }
     }
 
-    /// Starts the version of this peer's record at the time in Unix milliseconds, so that it supersedes the records of
-    /// earlier processes wherever they have survived (wire.md 4.2.5). Must precede the first input.
+    /// Starts the version of this peer's record at the time in Unix milliseconds, so that it
+    /// supersedes the records of earlier processes wherever they have survived (wire.md 4.2.5).
+    /// Must precede the first input.
     pub fn start_version_at(&mut self, unix_ms: u64) {
         self.peers.change_own(|own| own.version = unix_ms);
     }
 
-    /// Restores the peers known from an earlier run. They are dialled while the topology lacks them.
+    /// Restores the peers known from an earlier run. They are dialled while the topology lacks
+    /// them.
     pub fn restore_known_peers(&mut self, peers: Vec<KnownPeer>) {
         self.address_book = AddressBook::restore(peers);
         self.timers.dial = Some(Now::ZERO);
     }
 
-    /// Returns all peers to save for the next run, or `None` if nothing has changed since the last call.
+    /// Returns all peers to save for the next run, or `None` if nothing has changed since the last
+    /// call.
     pub fn take_known_peers(&mut self) -> Option<Vec<KnownPeer>> {
         self.address_book.take_changed()
     }
 
-    /// Records that a peer, given by name or nickname, has left the cluster for good. The peer is not dialled again
-    /// until it has connected by itself.
+    /// Records that a peer, given by name or nickname, has left the cluster for good. The peer is
+    /// not dialled again until it has connected by itself.
     pub fn mark_left(&mut self, peer: &str) {
         self.address_book.mark_left(peer);
     }
@@ -227,12 +236,12 @@ impl Mesh {
         &mut self,
         now: Now,
         unix_now: i64,
-        input: Input,
+        input: MeshInput,
         channels: &mut dyn Channels,
-    ) -> Vec<Output> {
-        let call = &mut Call::new(now, unix_now, channels);
+    ) -> Vec<MeshOutput> {
+        let call = &mut MeshCall::new(now, unix_now, channels);
         if !self.lifecycle.stopped {
-            if !matches!(input, Input::Received { .. } | Input::Send { .. }) {
+            if !matches!(input, MeshInput::Received { .. } | MeshInput::Send { .. }) {
                 self.timers.scan = Some(now);
             }
             self.dispatch(call, input);
@@ -242,29 +251,29 @@ impl Mesh {
         self.finish(call)
     }
 
-    fn dispatch(&mut self, call: &mut Call<'_>, input: Input) {
+    fn dispatch(&mut self, call: &mut MeshCall<'_>, input: MeshInput) {
         match input {
-            Input::Tick => {}
-            Input::HandshakeDone(handshake) => self.on_handshake(call, *handshake),
-            Input::Received { conn, message } => self.on_message(call, conn, message),
-            Input::Closed { conn, error } => self.remove_connection(call, conn, error),
-            Input::DialFailed {
+            MeshInput::Tick => {}
+            MeshInput::HandshakeDone(handshake) => self.on_handshake(call, *handshake),
+            MeshInput::Received { conn, message } => self.on_message(call, conn, message),
+            MeshInput::Closed { conn, error } => self.remove_connection(call, conn, error),
+            MeshInput::DialFailed {
                 target,
                 error,
                 connected,
             } => self.dial_failed(call, target, error, connected),
-            Input::AcceptFailed { remote, error } => {
+            MeshInput::AcceptFailed { remote, error } => {
                 let remote = remote.ip();
                 tracing::info!(target: crate::sanitize::STRANGER, %remote, %error, "connection shutting down due to error during handshake");
                 self.statistics.terminations += 1;
             }
-            Input::Connect { peers, replace } => {
+            MeshInput::Connect { peers, replace } => {
                 if replace {
                     self.forget_direct_peers();
                 }
                 self.connect(call.now, peers);
             }
-            Input::ConnectByName { names } => {
+            MeshInput::ConnectByName { names } => {
                 for name in names {
                     if let Some(addr) = self.targets.address_of(&name) {
                         self.address_book.allow_dialling(addr.ip());
@@ -273,50 +282,52 @@ impl Mesh {
                 }
                 self.timers.dial = Some(call.now);
             }
-            Input::Resolved(peer) if self.targets.unresolved.remove(&peer.text) => {
+            MeshInput::Resolved(peer) if self.targets.unresolved.remove(&peer.text) => {
                 self.connect(call.now, vec![peer])
             }
-            Input::Resolved(peer) => {
+            MeshInput::Resolved(peer) => {
                 self.targets.update_address(&peer);
                 self.timers.dial = Some(call.now);
             }
-            Input::ResolveFailed { name, error } => {
+            MeshInput::ResolveFailed { name, error } => {
                 tracing::warn!(%error, "cannot resolve a peer; trying again from time to time");
                 self.targets.unresolved.failed(call.now, &name, error);
             }
-            Input::Families(families) => {
+            MeshInput::Families(families) => {
                 self.targets.families = families;
                 self.timers.dial = Some(call.now);
             }
-            Input::OwnAddresses(own) => self.set_own_addresses(call.now, own),
-            Input::NetworkChanged => {
+            MeshInput::OwnAddresses(own) => self.set_own_addresses(call.now, own),
+            MeshInput::NetworkChanged => {
                 self.dialling.taken.retain(|_, conn| conn.is_some());
                 self.targets.retry_soon(call.now);
                 self.neighbours.hurry(call.now);
                 self.timers.dial = Some(call.now);
             }
-            Input::Forget { peers } => {
+            MeshInput::Forget { peers } => {
                 self.forget_peers(&peers);
                 self.targets.forget(&peers);
                 self.timers.dial = Some(call.now);
             }
-            Input::UdpDialFailed { target } => self.udp.dial_ended(target),
-            Input::DirectAddress { peer, address } => self.on_direct_address(call, peer, address),
-            Input::Established { conn } => self.on_established(call, conn),
-            Input::Send { conn, message } => self.send(conn, message.encode()),
-            Input::Exclude(peers) => {
+            MeshInput::UdpDialFailed { target } => self.udp.dial_ended(target),
+            MeshInput::DirectAddress { peer, address } => {
+                self.on_direct_address(call, peer, address)
+            }
+            MeshInput::Established { conn } => self.on_established(call, conn),
+            MeshInput::Send { conn, message } => self.send(conn, message.encode()),
+            MeshInput::Exclude(peers) => {
                 self.address_book.remove(&peers);
                 self.peers.excluded = peers;
                 self.collect_garbage(call);
             }
-            Input::ForgetAddresses(peers) => self.address_book.remove(&peers),
-            Input::Keys(keys) => self.set_keys(call, keys),
-            Input::Reconcile => {
+            MeshInput::ForgetAddresses(peers) => self.address_book.remove(&peers),
+            MeshInput::Keys(keys) => self.set_keys(call, keys),
+            MeshInput::Reconcile => {
                 for conn in self.connection_ids() {
                     self.send_full_channels(call, conn);
                 }
             }
-            Input::Shutdown => self.shutdown(call),
+            MeshInput::Shutdown => self.shutdown(call),
         }
     }
 
@@ -324,9 +335,9 @@ impl Mesh {
         self.connections.iter().map(|(conn, _)| conn).collect()
     }
 
-    fn set_keys(&mut self, call: &mut Call<'_>, keys: Arc<dyn Keys>) {
+    fn set_keys(&mut self, call: &mut MeshCall<'_>, keys: Arc<dyn MemberKeys>) {
         // Records from before the lock may have lost their signatures on the way through Weave Net.
-        let must_sign = self.peers.keys().map(Keys::is_locked) != Some(keys.is_locked());
+        let must_sign = self.peers.keys().map(MemberKeys::is_locked) != Some(keys.is_locked());
         self.replays.retain(|peer| keys.is_member(peer));
 
         if self.peers.set_keys(keys) {
@@ -368,7 +379,7 @@ impl Mesh {
         self.timers.dial = Some(now);
     }
 
-    /// Time at which [`Input::Tick`] is due at the latest; `None` after a shutdown.
+    /// Time at which [`MeshInput::Tick`] is due at the latest; `None` after a shutdown.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Now> {
         if self.lifecycle.stopped {
@@ -393,7 +404,7 @@ impl Mesh {
             .min()
     }
 
-    fn run_timers(&mut self, call: &mut Call<'_>) {
+    fn run_timers(&mut self, call: &mut MeshCall<'_>) {
         let now = call.now;
         let routes = take_if_due(&mut self.timers.routes, now);
         let garbage = take_if_due(&mut self.timers.garbage, now);
@@ -436,7 +447,8 @@ impl Mesh {
 
         self.send_heartbeats(call);
         let names = self.targets.unresolved.due(now).into_iter();
-        self.out.extend(names.map(|name| Output::Resolve { name }));
+        self.out
+            .extend(names.map(|name| MeshOutput::Resolve { name }));
         if dial || self.next_dial().is_some_and(|at| at <= call.now) {
             self.refresh_targets(call);
         }
@@ -455,7 +467,7 @@ impl Mesh {
     }
 
     /// Closes the connections marked for closing and returns the outputs.
-    pub(super) fn finish(&mut self, call: &mut Call<'_>) -> Vec<Output> {
+    pub(super) fn finish(&mut self, call: &mut MeshCall<'_>) -> Vec<MeshOutput> {
         while let Some((conn, reason)) = self.to_close.pop() {
             self.close(call, conn, ConnectionError::other(reason));
         }
@@ -469,8 +481,9 @@ impl Mesh {
         self.timers.dial.get_or_insert(now + delay);
     }
 
-    /// Delay before routes are recalculated. Large meshes change more often, and each recalculation costs more. Gossip
-    /// waits as long, so the records that all peers change for a new one travel together in a few messages.
+    /// Delay before routes are recalculated. Large meshes change more often, and each recalculation
+    /// costs more. Gossip waits as long, so the records that all peers change for a new one travel
+    /// together in a few messages.
     pub(super) fn routes_delay(&self) -> Duration {
         let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
         ROUTES_DELAY_PER_PEER
@@ -489,11 +502,11 @@ impl Mesh {
     }
 
     /// Recalculates the routes and sends the gossip that has waited for the new routes.
-    pub(super) fn recalculate(&mut self, call: &mut Call<'_>) {
+    pub(super) fn recalculate(&mut self, call: &mut MeshCall<'_>) {
         self.timers.routes = None;
         let routes = Routes::compute(&self.peers, self.config.name);
         if !routes.same_for_data(&self.routes) {
-            self.out.push(Output::RoutesChanged);
+            self.out.push(MeshOutput::RoutesChanged);
         }
 
         self.routes = routes;
@@ -503,9 +516,9 @@ impl Mesh {
     }
 
     /// Acts on changes of the short-ID table (wire.md 1.4).
-    pub(super) fn short_ids_changed(&mut self, now: Now, effects: &[Effect]) {
+    pub(super) fn short_ids_changed(&mut self, now: Now, effects: &[ClaimEffect]) {
         if effects.iter().any(|e| e.changed) {
-            self.out.push(Output::ShortIdsChanged);
+            self.out.push(MeshOutput::ShortIdsChanged);
         }
         if effects
             .iter()
@@ -515,9 +528,9 @@ impl Mesh {
         }
     }
 
-    /// Handles the first topology received. If another peer has the local short ID, this peer changes its ID at once,
-    /// even if its lower name entitles it to keep the ID. This happens before it dials others, so that no established
-    /// member has to change (wire.md 12.12).
+    /// Handles the first topology received. If another peer has the local short ID, this peer
+    /// changes its ID at once, even if its lower name entitles it to keep the ID. This happens
+    /// before it dials others, so that no established member has to change (wire.md 12.12).
     pub(super) fn on_topology_received(&mut self, now: Now) {
         if std::mem::replace(&mut self.lifecycle.has_topology, true) {
             return;
@@ -542,8 +555,8 @@ impl Mesh {
         let own = self.own().and_then(|own| own.short_id);
         let kept = own.is_some_and(|id| ids.owner(id) == Some(self.config.name));
 
-        // Frames are lost until all peers know the new ID, so other peers must not be able to provoke frequent
-        // changes.
+        // Frames are lost until all peers know the new ID, so other peers must not be able to
+        // provoke frequent changes.
         let changed_at = self.lifecycle.short_id_changed_at;
         let again = changed_at.is_some_and(|at| now.saturating_sub(at) < SHORT_ID_CHANGE_INTERVAL);
         if kept && (again || ids.is_crowded()) {
@@ -552,7 +565,8 @@ impl Mesh {
 
         let derived = ids.pick_derived(self.config.name);
         let free = derived.or_else(|| ids.pick_free(&mut self.rng));
-        // Without a free ID, a duplicate works too: neighbours prefer the claims of their own neighbours.
+        // Without a free ID, a duplicate works too: neighbours prefer the claims of their own
+        // neighbours.
         let id = if free.is_some() {
             free
         } else {
@@ -568,13 +582,15 @@ impl Mesh {
 
         self.lifecycle.short_id_changed_at = Some(now);
         self.peers.change_own_short_id(id);
-        self.out
-            .extend([Output::ShortIdsChanged, Output::OwnShortIdChanged(id)]);
+        self.out.extend([
+            MeshOutput::ShortIdsChanged,
+            MeshOutput::OwnShortIdChanged(id),
+        ]);
         self.schedule_update(now, None);
     }
 
     /// Removes peers that cannot be reached through any chain of connections (wire.md 4.2.6).
-    pub(super) fn collect_garbage(&mut self, call: &mut Call<'_>) {
+    pub(super) fn collect_garbage(&mut self, call: &mut MeshCall<'_>) {
         self.timers.garbage = None;
         let (gone, effects) = self.peers.collect_garbage(self.connections.admitting);
         if gone.is_empty() {
@@ -588,7 +604,7 @@ impl Mesh {
         for peer in gone {
             tracing::info!("Removed unreachable peer {}({})", peer.name, peer.nickname);
             self.address_book.mark_lost(peer.name, call.unix_now);
-            self.out.push(Output::PeerRemoved(peer.name));
+            self.out.push(MeshOutput::PeerRemoved(peer.name));
             for name in &names {
                 self.with_channel(call, name, |channel, context| {
                     channel.on_peer_removed(context, peer.name, &peer.nickname)

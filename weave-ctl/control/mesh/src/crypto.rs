@@ -58,8 +58,8 @@ impl std::fmt::Debug for Password {
     }
 }
 
-/// Error: the remote's public key has low order, so the shared secret is the same for everybody and proves no
-/// knowledge of a private key. (Weave Net accepts such keys.)
+/// Error: the remote's public key has low order, so the shared secret is the same for everybody and
+/// proves no knowledge of a private key. (Weave Net accepts such keys.)
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the remote's public key is of low order and gives no secret")]
 pub struct LowOrderKey;
@@ -93,13 +93,14 @@ impl std::fmt::Debug for KeyPair {
     }
 }
 
-/// Symmetric key of one connection. Clones share one copy, which is wiped when the last of them is dropped.
+/// Symmetric key of one connection. Clones share one copy, which is wiped when the last of them is
+/// dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SessionKey(Arc<Zeroizing<[u8; 32]>>);
 
 impl SessionKey {
-    /// Derives the session key, which is equal at both ends if their passwords are equal: SHA-256 of NaCl's
-    /// `crypto_box_beforenm` result and the password.
+    /// Derives the session key, which is equal at both ends if their passwords are equal: SHA-256
+    /// of NaCl's `crypto_box_beforenm` result and the password.
     ///
     /// # Errors
     /// Fails if `theirs` is a low-order point, which would make the shared secret predictable.
@@ -150,12 +151,12 @@ pub struct Undecryptable;
 /// Error: all 2^64 nonces of one direction are used up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many messages for one session key")]
-pub struct Exhausted;
+pub struct NoncesExhausted;
 
 /// Encrypts or decrypts the messages of one direction, in order.
 ///
-/// Nonce: byte 0 is 0xc0 if the sender dialled and 0x40 otherwise; bytes 1 to 15 are zero; bytes 16 to 23 are
-/// the number of the message, big-endian.
+/// Nonce: byte 0 is 0xc0 if the sender dialled and 0x40 otherwise; bytes 1 to 15 are zero; bytes 16
+/// to 23 are the number of the message, big-endian.
 pub struct TcpCipher {
     key: SessionKey,
     first: u8,
@@ -164,7 +165,8 @@ pub struct TcpCipher {
 }
 
 impl TcpCipher {
-    /// Creates the cipher for one direction. `sender_outbound` is true if the sender of these messages has dialled.
+    /// Creates the cipher for one direction. `sender_outbound` is true if the sender of these
+    /// messages has dialled.
     #[must_use]
     pub fn new(key: &SessionKey, sender_outbound: bool) -> Self {
         Self {
@@ -189,23 +191,25 @@ impl TcpCipher {
     ///
     /// # Errors
     /// Fails if the message counter is exhausted.
-    pub fn seal(&mut self, message: &mut [u8]) -> Result<[u8; TAG], Exhausted> {
-        let number = self.next.ok_or(Exhausted)?;
+    pub fn seal(&mut self, message: &mut [u8]) -> Result<[u8; TAG], NoncesExhausted> {
+        let number = self.next.ok_or(NoncesExhausted)?;
         let nonce = self.nonce(number).into();
         let tag = with_wiped_stack(|| {
             self.secretbox()
                 .encrypt_in_place_detached(&nonce, b"", message)
         })
-        .map_err(|_| Exhausted)?;
+        .map_err(|_| NoncesExhausted)?;
 
         self.next = number.checked_add(1);
         Ok(tag.into())
     }
 
-    /// Decrypts a message in place. If this fails, the message and the message counter are unchanged.
+    /// Decrypts a message in place. If this fails, the message and the message counter are
+    /// unchanged.
     ///
     /// # Errors
-    /// Fails if the tag does not authenticate the message as the next one, or the message counter is exhausted.
+    /// Fails if the tag does not authenticate the message as the next one, or the message counter
+    /// is exhausted.
     pub fn open(&mut self, tag: &[u8; TAG], message: &mut [u8]) -> Result<(), Undecryptable> {
         let number = self.next.ok_or(Undecryptable)?;
         let nonce = self.nonce(number).into();
@@ -347,7 +351,7 @@ mod tests {
         let mut opener = last();
         let mut message = [1, 2, 3];
         let tag = sealer.seal(&mut message).unwrap();
-        assert_eq!(sealer.seal(&mut [4]), Err(Exhausted));
+        assert_eq!(sealer.seal(&mut [4]), Err(NoncesExhausted));
         opener.open(&tag, &mut message.clone()).unwrap();
         assert_eq!(opener.open(&tag, &mut message), Err(Undecryptable));
     }

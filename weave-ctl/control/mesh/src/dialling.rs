@@ -1,10 +1,11 @@
 //! Choice of the addresses to dial (wire.md 5.2, 5.3).
 //!
-//! The first candidate address of each peer is a target with a retry schedule. After each attempt there, the peer's
-//! *alternatives* are tried one by one, until it is connected.
+//! The first candidate address of each peer is a target with a retry schedule. After each attempt
+//! there, the peer's *alternatives* are tried one by one, until it is connected.
 //!
-//! Lost peers are also *polled* at a constant rate, with a single SYN, so that a long partition heals as fast as a short
-//! one. Waiting traffic would be no substitute: it may wait on the side that cannot dial, or for a name that has expired.
+//! Lost peers are also *polled* at a constant rate, with a single SYN, so that a long partition
+//! heals as fast as a short one. Waiting traffic would be no substitute: it may wait on the side
+//! that cannot dial, or for a name that has expired.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -16,17 +17,17 @@ use weave_types::socket_address::is_link_local;
 
 use super::ConnId;
 use super::candidates::Reported;
-use super::core::{Call, Mesh, Output};
+use super::core::{Mesh, MeshCall, MeshOutput};
 use super::neighbours::MAX_NEIGHBOURS;
 use super::reconcile::Checksum;
-use super::targets::{Effort, MAX_DISCOVERED, OpenConnection};
-use super::token_bucket::{Rate, TokenBucket};
+use super::targets::{DialEffort, MAX_DISCOVERED, OpenConnection};
+use super::token_bucket::{RefillRate, TokenBucket};
 
-/// Time that an attempt gets before the peer's next address is dialled as well. It covers a handshake, because two
-/// connections to one peer displace each other.
+/// Time that an attempt gets before the peer's next address is dialled as well. It covers a
+/// handshake, because two connections to one peer displace each other.
 const HEAD_START: Duration = Duration::from_secs(1);
 /// Limit of attempts at alternatives, which anybody may have invented.
-const ALTERNATIVE_RATE: Rate = Rate {
+const ALTERNATIVE_RATE: RefillRate = RefillRate {
     burst: 32,
     every: Duration::from_secs(1),
 };
@@ -37,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(6);
 
 /// Progress through the addresses of one peer without a connection.
 #[derive(Debug, Default)]
-struct Round {
+struct DialRound {
     /// All candidates, beginning with the target.
     addresses: Vec<SocketAddr>,
     untried: VecDeque<SocketAddr>,
@@ -49,14 +50,15 @@ struct Round {
 
 /// State of dialling beyond the schedules of the targets.
 #[derive(Debug, Default)]
-pub(super) struct Dialling {
-    rounds: BTreeMap<PeerName, Round>,
+pub(super) struct DialState {
+    rounds: BTreeMap<PeerName, DialRound>,
     alternatives: TokenBucket,
     /// Time before which the rate limit allows no alternative.
     paused_until: Now,
     /// Addresses that lead to the neighbour on a connection, or (`None`) to this peer itself.
     pub(super) taken: BTreeMap<SocketAddr, Option<ConnId>>,
-    /// Targets at which other peers are connected. Unlike a failed guess, a failure there is worth showing.
+    /// Targets at which other peers are connected. Unlike a failed guess, a failure there is worth
+    /// showing.
     pub(super) reported: BTreeSet<SocketAddr>,
     /// Checksum of the topology when the address book was last brought up to date.
     pub(super) remembered_topology: Option<Checksum>,
@@ -64,7 +66,7 @@ pub(super) struct Dialling {
     polls: usize,
 }
 
-impl Dialling {
+impl DialState {
     /// Time at which the next alternative or poll is due.
     pub(super) fn next_deadline(&self) -> Option<Now> {
         let open = self
@@ -79,11 +81,12 @@ impl Dialling {
 impl Mesh {
     /// Returns how long the running attempt at an address may wait for TCP.
     #[must_use]
-    pub fn dial_effort(&self, target: SocketAddr) -> Effort {
+    pub fn dial_effort(&self, target: SocketAddr) -> DialEffort {
         self.targets.effort(target)
     }
 
-    /// Records which process has answered at an address, once its connection is admitted or refused.
+    /// Records which process has answered at an address, once its connection is admitted or
+    /// refused.
     pub(super) fn record_responder(&mut self, target: SocketAddr, peer: PeerName, uid: u64) {
         if let Some(round) = self.dialling.rounds.get_mut(&peer) {
             round.untried.clear();
@@ -96,7 +99,7 @@ impl Mesh {
     }
 
     /// Updates the dial targets and dials those that are due.
-    pub(super) fn refresh_targets(&mut self, call: &Call<'_>) {
+    pub(super) fn refresh_targets(&mut self, call: &MeshCall<'_>) {
         self.timers.dial = None;
         let connections = &self.connections;
         self.dialling
@@ -112,7 +115,8 @@ impl Mesh {
             reported = self.reported_addresses(&ports);
         }
 
-        // A large topology is copied only with the periodic gossip, once the book has a first few peers.
+        // A large topology is copied only with the periodic gossip, once the book has a first few
+        // peers.
         if !self.peers.is_partial() || self.address_book.names().len() < MAX_NEIGHBOURS {
             self.remember_addresses(&reported, &ports, call.unix_now);
         }
@@ -143,8 +147,11 @@ impl Mesh {
             .refresh(call.now, &links, discovered, &mut self.rng);
         self.update_rounds(call.now, wanted, &dialled);
 
-        self.out
-            .extend(dialled.into_iter().map(|target| Output::Dial { target }));
+        self.out.extend(
+            dialled
+                .into_iter()
+                .map(|target| MeshOutput::Dial { target }),
+        );
         self.dial_alternatives(call.now);
         self.poll_lost_peers(call.now, &lost);
     }
@@ -169,7 +176,8 @@ impl Mesh {
         for &peer in lost.iter().chain(reported.keys()) {
             let reported = reported.get(&peer);
             let mut addresses = self.candidates(peer, reported, ports);
-            // Skip the addresses of neighbours, which may be the same host under a new name. Keep reported ones, because peers behind one NAT router do share an address.
+            // Skip the addresses of neighbours, which may be the same host under a new name. Keep
+            // reported ones, because peers behind one NAT router do share an address.
             addresses.retain(|address| {
                 !in_use.contains(address) || reported.is_some_and(|all| all.contains(address))
             });
@@ -184,7 +192,8 @@ impl Mesh {
         wanted
     }
 
-    /// Starts a round for each peer whose target has just been dialled, or that has a new address after a failure.
+    /// Starts a round for each peer whose target has just been dialled, or that has a new address
+    /// after a failure.
     fn update_rounds(
         &mut self,
         now: Now,
@@ -209,7 +218,8 @@ impl Mesh {
                 if round.untried.is_empty() {
                     round.next_at = now + HEAD_START;
                 }
-                // An unfinished round goes on first, or frequent retries would never get to the last address.
+                // An unfinished round goes on first, or frequent retries would never get to the
+                // last address.
                 for address in alternatives {
                     if !round.untried.contains(address) {
                         round.untried.push_back(*address);
@@ -257,16 +267,17 @@ impl Mesh {
             round.untried.pop_front();
             round.next_at = now + HEAD_START;
             let effort = match round.repeats % FULL_ROUND_EVERY {
-                0 => Effort::Full,
-                _ => Effort::Brief,
+                0 => DialEffort::Full,
+                _ => DialEffort::Brief,
             };
             self.targets.attempt_once(now, target, effort);
-            self.out.push(Output::Dial { target });
+            self.out.push(MeshOutput::Dial { target });
         }
     }
 
-    /// Polls the peer that was lost last, and one of the others in turn. Only addresses at which this host has reached a
-    /// peer count: each lost connection has one end with such an address, and nobody polls a host behind NAT.
+    /// Polls the peer that was lost last, and one of the others in turn. Only addresses at which
+    /// this host has reached a peer count: each lost connection has one end with such an address,
+    /// and nobody polls a host behind NAT.
     fn poll_lost_peers(&mut self, now: Now, lost: &[PeerName]) {
         let mut addresses: Vec<_> = lost
             .iter()
@@ -288,8 +299,8 @@ impl Mesh {
         let other = others.get(self.dialling.polls % others.len().max(1));
         for &target in std::iter::once(latest).chain(other) {
             if !self.targets.is_attempting(target) {
-                self.targets.attempt_once(now, target, Effort::Brief);
-                self.out.push(Output::Dial { target });
+                self.targets.attempt_once(now, target, DialEffort::Brief);
+                self.out.push(MeshOutput::Dial { target });
             }
         }
     }

@@ -8,9 +8,9 @@ use weave_types::name::{PeerName, ShortId};
 
 use super::ConnId;
 use super::candidates::OwnAddresses;
-use super::handshake::Features;
-use super::message::Message;
-use super::targets::{Families, ResolvedPeer};
+use super::handshake::PeerFeatures;
+use super::message::MeshMessage;
+use super::targets::{HostAddressFamilies, ResolvedPeer};
 
 /// Configuration of a mesh.
 #[derive(Debug, Clone)]
@@ -40,12 +40,12 @@ pub struct CompletedHandshake {
     pub conn: ConnId,
     /// True if this peer dialled.
     pub outbound: bool,
-    /// Target of the [`Output::Dial`] that led to the connection.
+    /// Target of the [`MeshOutput::Dial`] that led to the connection.
     pub dialled: Option<SocketAddr>,
     /// Address of the remote end.
     pub remote: SocketAddr,
     /// Features sent by the remote.
-    pub features: Features,
+    pub features: PeerFeatures,
     /// `ConnID` in the features sent by this peer.
     pub our_conn_id: u64,
     /// True if the byte stream runs in UDP (wire.md 14.8).
@@ -54,21 +54,22 @@ pub struct CompletedHandshake {
 
 /// Events that the driver reports to the mesh.
 #[derive(Debug, Clone)]
-pub enum Input {
+pub enum MeshInput {
     /// A deadline has passed.
     Tick,
-    /// A connection has completed its handshake. Answered by [`Output::Added`], or by [`Output::Close`] with the
-    /// reason for the refusal.
+    /// A connection has completed its handshake. Answered by [`MeshOutput::Added`], or by
+    /// [`MeshOutput::Close`] with the reason for the refusal.
     HandshakeDone(Box<CompletedHandshake>),
     /// A message was received and decoded.
-    Received { conn: ConnId, message: Message },
-    /// The connection has ended, or its overlay has failed. Ignored if the mesh closed the connection itself.
+    Received { conn: ConnId, message: MeshMessage },
+    /// The connection has ended, or its overlay has failed. Ignored if the mesh closed the
+    /// connection itself.
     Closed {
         conn: ConnId,
         /// Reason, shown by `status connections`.
         error: ConnectionError,
     },
-    /// An [`Output::Dial`] has failed.
+    /// An [`MeshOutput::Dial`] has failed.
     DialFailed {
         /// Address dialled.
         target: SocketAddr,
@@ -76,7 +77,7 @@ pub enum Input {
         /// True if TCP connected but the handshake failed; counts as a termination.
         connected: bool,
     },
-    /// An [`Output::DialUdp`] has failed.
+    /// An [`MeshOutput::DialUdp`] has failed.
     UdpDialFailed { target: SocketAddr },
     /// The UDP address at which a peer answers probes has changed; `None` if there is none.
     DirectAddress {
@@ -95,7 +96,7 @@ pub enum Input {
         /// Whether to forget all earlier direct peers first.
         replace: bool,
     },
-    /// Names from `weave connect` that are not resolved yet; answered by [`Output::Resolve`].
+    /// Names from `weave connect` that are not resolved yet; answered by [`MeshOutput::Resolve`].
     ConnectByName {
         /// Names as given by the user.
         names: Vec<String>,
@@ -110,8 +111,9 @@ pub enum Input {
     },
     /// An address or a link of this host has changed: failed targets are retried soon.
     NetworkChanged,
-    /// Address families of this host. Discovered and remembered addresses of another family are not dialled.
-    Families(Families),
+    /// Address families of this host. Discovered and remembered addresses of another family are not
+    /// dialled.
+    Families(HostAddressFamilies),
     /// Current addresses of this host, which are announced to all peers.
     OwnAddresses(OwnAddresses),
     /// Direct peers to forget (`weave forget`), as given by the user. Closes no connection.
@@ -119,17 +121,21 @@ pub enum Input {
         /// Unknown peers are ignored.
         peers: Vec<String>,
     },
-    /// The overlay has received an acknowledgement of its heartbeat on this connection (wire.md 2.10).
+    /// The overlay has received an acknowledgement of its heartbeat on this connection (wire.md
+    /// 2.10).
     Established { conn: ConnId },
-    /// Message for the remote: data of an overlay (wire.md 7.4), or the proof of a password or of a host key.
-    Send { conn: ConnId, message: Message },
-    /// Peers that are kept out of the topology from now on, in place of the earlier ones. Their addresses are forgotten.
+    /// Message for the remote: data of an overlay (wire.md 7.4), or the proof of a password or of a
+    /// host key.
+    Send { conn: ConnId, message: MeshMessage },
+    /// Peers that are kept out of the topology from now on, in place of the earlier ones. Their
+    /// addresses are forgotten.
     Exclude(BTreeSet<PeerName>),
     /// Peers that [`Self::Keys`] no longer has as members, and that are not to be dialled.
     ForgetAddresses(BTreeSet<PeerName>),
     /// This host has got a key, or the members have changed.
-    Keys(std::sync::Arc<dyn crate::signing::Keys>),
-    /// Compares all channels with all neighbours now, because records that were refused may be welcome.
+    Keys(std::sync::Arc<dyn crate::signing::MemberKeys>),
+    /// Compares all channels with all neighbours now, because records that were refused may be
+    /// welcome.
     Reconcile,
     /// Closes all connections and stops dialling.
     Shutdown,
@@ -137,8 +143,9 @@ pub enum Input {
 
 /// Actions and notifications for the driver, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
-    /// Dial and perform the handshake; answered by exactly one `HandshakeDone` or `DialFailed` with this target.
+pub enum MeshOutput {
+    /// Dial and perform the handshake; answered by exactly one `HandshakeDone` or `DialFailed` with
+    /// this target.
     Dial { target: SocketAddr },
     /// Dial over UDP; answered by exactly one `HandshakeDone` or `UdpDialFailed` with this target.
     DialUdp { target: SocketAddr },
@@ -155,18 +162,18 @@ pub enum Output {
         /// Connection identifier, the same at both ends (wire.md 1.6).
         conn_uid: u64,
         /// Features of the remote.
-        features: Box<Features>,
+        features: Box<PeerFeatures>,
         /// True if this peer dialled.
         outbound: bool,
     },
-    /// Send a final message on a refused connection, then close it; [`Output::Close`] follows.
+    /// Send a final message on a refused connection, then close it; [`MeshOutput::Close`] follows.
     SendAndClose { conn: ConnId, body: Vec<u8> },
     /// Close the TCP connection; no `Closed` is expected in return.
     Close { conn: ConnId, reason: String },
     /// A connection of the mesh has ended: stop its overlay.
     Removed { conn: ConnId, remote: PeerName },
-    /// Messages are ready to send: call [`super::core::Mesh::poll_send`] whenever the writer is free, until it
-    /// returns `None`.
+    /// Messages are ready to send: call [`super::core::Mesh::poll_send`] whenever the writer is
+    /// free, until it returns `None`.
     Ready { conn: ConnId },
     /// An overlay control message (tag 7) has arrived.
     OverlayControlReceived {
@@ -180,14 +187,15 @@ pub enum Output {
     },
     /// Next hops of data frames may have changed, or a reachable peer has restarted.
     RoutesChanged,
-    /// The answers of [`super::core::Mesh::wants_connection`] have changed, although the routes have not.
+    /// The answers of [`super::core::Mesh::wants_connection`] have changed, although the routes
+    /// have not.
     WantedChanged,
     /// Owners of short IDs have changed.
     ShortIdsChanged,
     /// The short ID of this peer has changed.
     OwnShortIdChanged(ShortId),
-    /// Another live peer has the same name, and this peer must choose a new one; contains the reason. Repeated while
-    /// the collision lasts.
+    /// Another live peer has the same name, and this peer must choose a new one; contains the
+    /// reason. Repeated while the collision lasts.
     NameTaken(String),
     /// A peer was removed from the topology.
     PeerRemoved(PeerName),
@@ -195,7 +203,7 @@ pub enum Output {
 
 /// Counters of refused and dropped items since the start.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Counters {
+pub struct MeshCounters {
     /// Entries of topology updates that could not be decoded.
     pub(crate) topology_entries_skipped: u64,
     /// Topology messages that could not be decoded, or were unicasts.
@@ -204,13 +212,15 @@ pub struct Counters {
     pub(crate) topology_entries_refused: u64,
     /// Unicasts that could not be forwarded: no route, or no connection to the next hop.
     pub(crate) unicasts_unroutable: u64,
-    /// Unicasts and broadcasts that returned to their originator, or would have returned to their sender.
+    /// Unicasts and broadcasts that returned to their originator, or would have returned to their
+    /// sender.
     pub(crate) loops_cut: u64,
     /// Relayed messages dropped because a queue was full.
     pub(crate) relays_dropped: u64,
     /// Relayed messages dropped by the rate limit.
     pub relays_limited: u64,
-    /// Messages that are too long for their channel, or on unknown channels beyond the maximum number of relayed ones.
+    /// Messages that are too long for their channel, or on unknown channels beyond the maximum
+    /// number of relayed ones.
     pub(crate) channels_refused: u64,
     /// Messages of this peer above the maximum frame size.
     pub(crate) oversized: u64,
@@ -218,26 +228,27 @@ pub struct Counters {
     pub reconcile_skipped: u64,
     /// Records not requested because too many requests are pending.
     pub(crate) asks_refused: u64,
-    /// Relayed unicasts that were not signed by their source, were meant for an earlier process, or arrived twice.
+    /// Relayed unicasts that were not signed by their source, were meant for an earlier process, or
+    /// arrived twice.
     pub(crate) unicasts_refused: u64,
 }
 
 /// Number and size of messages of one kind.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Sent {
+pub struct MessageCount {
     pub messages: u64,
     /// Size of the payloads.
     pub bytes: u64,
 }
 
-impl Sent {
+impl MessageCount {
     pub(super) fn add(&mut self, bytes: usize) {
         self.messages += 1;
         self.bytes += bytes as u64;
     }
 }
 
-impl Counters {
+impl MeshCounters {
     /// Returns all counters with their names.
     #[must_use]
     pub fn named(&self) -> [(&'static str, u64); 12] {

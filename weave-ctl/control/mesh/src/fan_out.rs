@@ -3,12 +3,12 @@
 use rand::RngExt;
 use weave_types::name::PeerName;
 
-use super::core::{Call, Mesh};
+use super::core::{Mesh, MeshCall};
 use super::gossip::TOPOLOGY;
 
 impl Mesh {
-    /// Chooses random neighbours, and all weave peers with so few connections that random choices would often miss them,
-    /// such as the hosts behind NAT around one public host.
+    /// Chooses random neighbours, and all weave peers with so few connections that random choices
+    /// would often miss them, such as the hosts behind NAT around one public host.
     pub(super) fn neighbours_for_news(&mut self, except: PeerName) -> Vec<PeerName> {
         let mut chosen = self.random_neighbours(except);
         let few = self.fan_out();
@@ -27,11 +27,11 @@ impl Mesh {
         chosen
     }
 
-    /// Chooses random neighbours for the periodic gossip of a channel. One whose latest checksum equals the local one
-    /// needs no digest, and the channel is told that it agrees.
+    /// Chooses random neighbours for the periodic gossip of a channel. One whose latest checksum
+    /// equals the local one needs no digest, and the channel is told that it agrees.
     pub(super) fn neighbours_to_compare(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         channel: &str,
     ) -> Vec<PeerName> {
         let mut chosen = self.random_neighbours(self.config.name);
@@ -58,8 +58,8 @@ impl Mesh {
         (2.0 * (self.routes.gossip_entries().max(1) as f64).log2()) as usize
     }
 
-    /// Chooses up to `2·log2 n` random neighbours, where `n` is the number of reachable peers. Each neighbour is
-    /// weighted by the number of peers behind it (wire.md 4.3).
+    /// Chooses up to `2·log2 n` random neighbours, where `n` is the number of reachable peers. Each
+    /// neighbour is weighted by the number of peers behind it (wire.md 4.3).
     fn random_neighbours(&mut self, except: PeerName) -> Vec<PeerName> {
         let mut left = self.routes.weights().to_vec();
         left.retain(|(name, _)| *name != except);

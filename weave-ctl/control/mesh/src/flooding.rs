@@ -1,7 +1,8 @@
 //! Spread of changed records in a partial mesh (wire.md 5.5).
 //!
-//! A peer has few neighbours there, so it announces each change to all of them, and they request what they lack. Unlike a
-//! broadcast tree, that needs no routes, and loses nothing while the topology changes.
+//! A peer has few neighbours there, so it announces each change to all of them, and they request
+//! what they lack. Unlike a broadcast tree, that needs no routes, and loses nothing while the
+//! topology changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,20 +12,20 @@ use weave_types::Now;
 
 use super::ConnId;
 use super::core::Mesh;
-use super::queue::Item;
+use super::queue::QueueItem;
 
 /// Shortest time between two rounds of announcements. Changes that come faster travel together.
 const INTERVAL: Duration = Duration::from_millis(150);
 
 /// Changes that wait to be announced.
 #[derive(Debug, Default)]
-pub(super) struct Flooding {
+pub(super) struct FloodQueue {
     /// Keys by channel, each with the connection on which its record has arrived.
     changes: BTreeMap<Arc<str>, BTreeMap<u64, Option<ConnId>>>,
     paused_until: Now,
 }
 
-impl Flooding {
+impl FloodQueue {
     pub(super) fn next_deadline(&self) -> Option<Now> {
         (!self.changes.is_empty()).then_some(self.paused_until)
     }
@@ -37,16 +38,19 @@ impl Mesh {
     }
 
     /// Floods an item that consists of changed records. Returns false for any other.
-    pub(super) fn flood_item(&mut self, channel: &Arc<str>, item: &Item) -> bool {
+    pub(super) fn flood_item(&mut self, channel: &Arc<str>, item: &QueueItem) -> bool {
         match item {
-            Item::Peers(names) => self.flood(channel, names.iter().map(|name| name.as_u64()), None),
-            Item::Changes(_, keys) => self.flood(channel, keys.iter().copied(), None),
+            QueueItem::Peers(names) => {
+                self.flood(channel, names.iter().map(|name| name.as_u64()), None)
+            }
+            QueueItem::Changes(_, keys) => self.flood(channel, keys.iter().copied(), None),
             _ => return false,
         }
         true
     }
 
-    /// Schedules the announcement of changed records to all neighbours but the one that has sent them.
+    /// Schedules the announcement of changed records to all neighbours but the one that has sent
+    /// them.
     pub(super) fn flood(
         &mut self,
         channel: &Arc<str>,

@@ -1,18 +1,18 @@
 //! Bodies of the fuzz targets in `tests/fuzz/`, shared with the unit tests.
 //!
-//! Each function takes any bytes, must not panic, and checks that a decoded value survives encoding. A new
-//! target needs a function here, and a line in `tests/fuzz/src/lib.rs`.
+//! Each function takes any bytes, must not panic, and checks that a decoded value survives
+//! encoding. A new target needs a function here, and a line in `tests/fuzz/src/lib.rs`.
 
 use std::time::Duration;
 
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::channel::{Channel, ChannelContext, GossipData, Membership, UnicastError};
+use super::channel::{Channel, ChannelContext, GossipData, ReachablePeers, UnicastError};
 use super::gob::Decoder;
-use super::handshake::Features;
-use super::message::{Envelope, Message};
-use super::reconcile::wire::{Body, List, Packet};
+use super::handshake::PeerFeatures;
+use super::message::{GossipEnvelope, MeshMessage};
+use super::reconcile::wire::{ReconcileBody, ReconcilePacket, VersionList};
 use super::reconcile::{Version, Versions};
 use super::summary::{decode_topology, encode_topology};
 
@@ -31,17 +31,17 @@ pub fn topology(data: &[u8]) {
 
 /// Decodes a message body, and the payload of topology gossip.
 pub fn message(data: &[u8]) {
-    let Ok(Some(message)) = Message::decode(data) else {
+    let Ok(Some(message)) = MeshMessage::decode(data) else {
         return;
     };
 
     assert_eq!(
-        Message::decode(&message.encode()),
+        MeshMessage::decode(&message.encode()),
         Ok(Some(message.clone()))
     );
 
     match message {
-        Message::Gossip(envelope) | Message::Broadcast(envelope)
+        MeshMessage::Gossip(envelope) | MeshMessage::Broadcast(envelope)
             if envelope.channel == "topology" =>
         {
             topology(&envelope.payload);
@@ -52,31 +52,31 @@ pub fn message(data: &[u8]) {
 
 /// Decodes a features map.
 pub fn features(data: &[u8]) {
-    if let Ok(features) = Features::decode(data) {
-        assert_eq!(Features::decode(&features.encode()), Ok(features));
+    if let Ok(features) = PeerFeatures::decode(data) {
+        assert_eq!(PeerFeatures::decode(&features.encode()), Ok(features));
     }
 }
 
 /// Returns valid inputs for [`message`].
 #[must_use]
 pub fn messages() -> Vec<Vec<u8>> {
-    let envelope = Envelope {
+    let envelope = GossipEnvelope {
         channel: "topology".to_owned(),
         source: PeerName::MIN,
         payload: vec![1],
     };
-    let unicast = Message::Unicast {
+    let unicast = MeshMessage::Unicast {
         to: PeerName::MIN,
         envelope: envelope.clone(),
         raw: None,
     };
-    vec![Message::Gossip(envelope).encode(), unicast.encode()]
+    vec![MeshMessage::Gossip(envelope).encode(), unicast.encode()]
 }
 
 /// Decodes a packet of the reconcile protocol.
 pub fn reconcile(data: &[u8]) {
-    if let Ok(packet) = Packet::decode(data) {
-        assert_eq!(Packet::decode(&packet.encode()), Ok(packet));
+    if let Ok(packet) = ReconcilePacket::decode(data) {
+        assert_eq!(ReconcilePacket::decode(&packet.encode()), Ok(packet));
     }
 }
 
@@ -97,32 +97,32 @@ fn sample_versions() -> Versions {
 /// Returns valid inputs for [`reconcile`].
 #[must_use]
 pub fn reconcile_packets() -> Vec<Vec<u8>> {
-    let list = List {
+    let list = VersionList {
         buckets: 2,
         hashes: Some(vec![1, 2]),
         mask: 3,
         reply: true,
         versions: sample_versions(),
     };
-    let digest = Body::Digest {
+    let digest = ReconcileBody::Digest {
         clock: 1,
         hashes: vec![1, 2],
     };
-    let announce = Body::Announce {
+    let announce = ReconcileBody::Announce {
         origin: Some(PeerName::MIN),
         versions: sample_versions(),
     };
 
     let bodies = [
         digest,
-        Body::List(list),
-        Body::Request(sample_versions()),
+        ReconcileBody::List(list),
+        ReconcileBody::Request(sample_versions()),
         announce,
-        Body::Records(vec![1]),
+        ReconcileBody::Records(vec![1]),
     ];
     bodies
         .map(|body| {
-            Packet {
+            ReconcilePacket {
                 channel: "topology".to_owned(),
                 scope: 0,
                 body,
@@ -132,9 +132,10 @@ pub fn reconcile_packets() -> Vec<Vec<u8>> {
         .into()
 }
 
-/// Passes `data` to a channel in each way in which a peer can, and lets it write what it then knows.
+/// Passes `data` to a channel in each way in which a peer can, and lets it write what it then
+/// knows.
 pub fn channel(channel: &mut dyn Channel, data: &[u8]) {
-    let out = &mut Surroundings;
+    let out = &mut FuzzingContext;
     let from = PeerName::MIN;
     let _ = channel.on_gossip(out, data);
     let _ = channel.on_broadcast(out, from, data);
@@ -150,9 +151,9 @@ pub fn channel(channel: &mut dyn Channel, data: &[u8]) {
 }
 
 /// Context of a channel in which all peers are known, and all messages vanish.
-pub struct Surroundings;
+pub struct FuzzingContext;
 
-impl ChannelContext for Surroundings {
+impl ChannelContext for FuzzingContext {
     fn now(&self) -> Now {
         Duration::from_secs(100)
     }
@@ -168,8 +169,8 @@ impl ChannelContext for Surroundings {
     fn active_targets(&self) -> usize {
         0
     }
-    fn membership(&self) -> Membership {
-        Membership::default()
+    fn membership(&self) -> ReachablePeers {
+        ReachablePeers::default()
     }
     fn unicast(&mut self, _: PeerName, _: Vec<u8>) -> Result<(), UnicastError> {
         Ok(())

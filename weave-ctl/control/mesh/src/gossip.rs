@@ -1,6 +1,8 @@
 //! Gossip: applies received messages and forwards new data (wire.md 4).
 //!
-//! The topology channel is handled here. Messages for a local channel go to its `Channel`, and those for an unknown channel are relayed unread. While routes are being recalculated, gossip waits in `PendingGossip`.
+//! The topology channel is handled here. Messages for a local channel go to its `Channel`, and
+//! those for an unknown channel are relayed unread. While routes are being recalculated, gossip
+//! waits in `PendingGossip`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,15 +12,15 @@ use weave_types::name::PeerName;
 
 use super::ConnId;
 use super::channel::{
-    Channel, ChannelContext, Channels, GossipData, Membership, Neighbour, PATHS_CHANNEL, Rejected,
-    UnicastError,
+    Channel, ChannelContext, Channels, GossipData, Neighbour, PATHS_CHANNEL, ReachablePeers,
+    RejectedMessage, UnicastError,
 };
-use super::core::{Call, GARBAGE_DELAY, Mesh, Output, UPDATE_DELAY};
-use super::message::{Envelope, Message};
-use super::peers::Applied;
-use super::queue::{Item, Slot};
+use super::core::{GARBAGE_DELAY, Mesh, MeshCall, MeshOutput, UPDATE_DELAY};
+use super::message::{GossipEnvelope, MeshMessage};
+use super::peers::AppliedTopology;
+use super::queue::{QueueItem, QueueSlot};
 use super::routes::Edges;
-use super::signing::Keys;
+use super::signing::MemberKeys;
 use super::summary::{PeerSummary, decode_topology};
 use super::token_bucket::{PATHS_RELAY_RATE, RELAY_RATE};
 
@@ -29,7 +31,7 @@ const MAX_PENDING: usize = 16 << 20;
 
 /// Forwarding rule of a gossip item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Relay {
+pub(super) enum RelayRule {
     /// To random neighbours other than `except`.
     Gossip { except: PeerName },
     /// To random neighbours, unless their heartbeats show that they have the same records.
@@ -41,7 +43,7 @@ pub(super) enum Relay {
 /// Gossip that is forwarded after the next recalculation of routes.
 #[derive(Default)]
 pub(super) struct PendingGossip {
-    items: BTreeMap<(Arc<str>, Relay), Item>,
+    items: BTreeMap<(Arc<str>, RelayRule), QueueItem>,
     bytes: usize,
 }
 
@@ -53,12 +55,17 @@ impl PendingGossip {
     /// Returns whether gossip of this channel waits to be sent to random neighbours.
     fn has_gossip(&self, channel: &str) -> bool {
         let mut keys = self.items.keys();
-        keys.any(|(name, relay)| **name == *channel && matches!(relay, Relay::Gossip { .. }))
+        keys.any(|(name, relay)| **name == *channel && matches!(relay, RelayRule::Gossip { .. }))
     }
 
-    /// Merges an item with pending ones of the same channel and forwarding rule. Returns true if the maximum size is
-    /// exceeded.
-    fn add(&mut self, key: (Arc<str>, Relay), item: Item, channels: &mut dyn Channels) -> bool {
+    /// Merges an item with pending ones of the same channel and forwarding rule. Returns true if
+    /// the maximum size is exceeded.
+    fn add(
+        &mut self,
+        key: (Arc<str>, RelayRule),
+        item: QueueItem,
+        channels: &mut dyn Channels,
+    ) -> bool {
         self.bytes += item.relayed().1.max(1024);
         let item = match self.items.remove(&key) {
             Some(old) => old.merge(item, channels.get(&key.0)),
@@ -71,7 +78,7 @@ impl PendingGossip {
 
 /// Messages that a channel has sent during one call.
 #[derive(Default)]
-struct Outgoing {
+struct ChannelOutbox {
     unicasts: Vec<(ConnId, PeerName, Vec<u8>)>,
     broadcasts: Vec<GossipData>,
     gossip: Vec<GossipData>,
@@ -83,7 +90,7 @@ struct MeshContext<'a> {
     now: Now,
     unix_now: i64,
     sender: Option<ConnId>,
-    sent: Outgoing,
+    sent: ChannelOutbox,
 }
 
 impl ChannelContext for MeshContext<'_> {
@@ -111,7 +118,7 @@ impl ChannelContext for MeshContext<'_> {
         self.mesh.targets.active()
     }
 
-    fn membership(&self) -> Membership {
+    fn membership(&self) -> ReachablePeers {
         self.mesh.membership(self.now)
     }
 
@@ -119,7 +126,7 @@ impl ChannelContext for MeshContext<'_> {
         self.mesh.neighbour(self.sender?)
     }
 
-    fn keys(&self) -> Option<&dyn Keys> {
+    fn keys(&self) -> Option<&dyn MemberKeys> {
         self.mesh.peers.keys()
     }
 
@@ -139,8 +146,8 @@ impl ChannelContext for MeshContext<'_> {
 }
 
 impl Mesh {
-    /// Lets the owner of a channel act outside of message handling (timers, API requests). The closure receives the
-    /// channels with their own type, and a context that sends on `channel`.
+    /// Lets the owner of a channel act outside of message handling (timers, API requests). The
+    /// closure receives the channels with their own type, and a context that sends on `channel`.
     pub fn with_context<C: Channels, R>(
         &mut self,
         now: Now,
@@ -148,12 +155,12 @@ impl Mesh {
         channel: &str,
         channels: &mut C,
         act: impl FnOnce(&mut C, &mut dyn ChannelContext) -> R,
-    ) -> (R, Vec<Output>) {
+    ) -> (R, Vec<MeshOutput>) {
         let mut context = self.context(now, unix_now, None);
         let result = act(channels, &mut context);
         let sent = context.sent;
 
-        let call = &mut Call::new(now, unix_now, channels);
+        let call = &mut MeshCall::new(now, unix_now, channels);
         self.send_for(call, channel, sent);
         (result, self.finish(call))
     }
@@ -161,7 +168,7 @@ impl Mesh {
     /// Calls a local channel; returns `None` if the channel is unknown.
     pub(super) fn with_channel<R>(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         name: &str,
         act: impl FnOnce(&mut dyn Channel, &mut dyn ChannelContext) -> R,
     ) -> Option<R> {
@@ -179,14 +186,14 @@ impl Mesh {
             now,
             unix_now,
             sender,
-            sent: Outgoing::default(),
+            sent: ChannelOutbox::default(),
         }
     }
 
-    fn send_for(&mut self, call: &mut Call<'_>, channel: &str, sent: Outgoing) {
+    fn send_for(&mut self, call: &mut MeshCall<'_>, channel: &str, sent: ChannelOutbox) {
         for (conn, to, payload) in sent.unicasts {
             self.statistics.traffic.unicast(channel, payload.len());
-            let envelope = Envelope {
+            let envelope = GossipEnvelope {
                 channel: channel.to_owned(),
                 source: self.config.name,
                 payload,
@@ -200,20 +207,27 @@ impl Mesh {
 
         let ours = self.config.name;
         for data in sent.broadcasts {
-            self.relay_data(call, channel, Relay::Broadcast { origin: ours }, data);
+            self.relay_data(call, channel, RelayRule::Broadcast { origin: ours }, data);
         }
         for data in sent.gossip {
-            self.relay_data(call, channel, Relay::Gossip { except: ours }, data);
+            self.relay_data(call, channel, RelayRule::Gossip { except: ours }, data);
         }
     }
 
     /// Forwards data of a local channel.
-    fn relay_data(&mut self, call: &mut Call<'_>, channel: &str, relay: Relay, data: GossipData) {
+    fn relay_data(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        channel: &str,
+        relay: RelayRule,
+        data: GossipData,
+    ) {
         let item = self.make_item(call, channel, data);
         self.relay(call, channel.into(), relay, item);
     }
 
-    /// Connection on which a unicast leaves. Neighbours are reached directly even before the routes contain them.
+    /// Connection on which a unicast leaves. Neighbours are reached directly even before the routes
+    /// contain them.
     fn unicast_connection(&self, to: PeerName) -> Result<ConnId, UnicastError> {
         if let Some(conn) = self.connections.id_of(to) {
             return Ok(conn);
@@ -235,7 +249,12 @@ impl Mesh {
         })
     }
 
-    pub(super) fn on_message(&mut self, call: &mut Call<'_>, conn: ConnId, message: Message) {
+    pub(super) fn on_message(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        conn: ConnId,
+        message: MeshMessage,
+    ) {
         let Some(connection) = self.connections.get_mut(conn) else {
             return;
         };
@@ -247,16 +266,16 @@ impl Mesh {
 
         let verdict = match message {
             // The driver handles the proofs of neighbours.
-            Message::Heartbeat | Message::Password(_) | Message::Key(_) => Ok(()),
-            Message::Checksum { clock, checksum } => {
+            MeshMessage::Heartbeat | MeshMessage::Password(_) | MeshMessage::Key(_) => Ok(()),
+            MeshMessage::Checksum { clock, checksum } => {
                 self.on_checksum(call, conn, clock, checksum);
                 Ok(())
             }
-            Message::Release => {
+            MeshMessage::Release => {
                 self.on_release(call, conn);
                 Ok(())
             }
-            Message::NameTaken(holder) => {
+            MeshMessage::NameTaken(holder) => {
                 // A heartbeat proves to the neighbour that this process is alive.
                 if let Some(connection) = self.connections.get_mut(conn) {
                     connection.heartbeat_at = call.now;
@@ -265,9 +284,9 @@ impl Mesh {
                 self.on_collision_report(call.now, *holder);
                 Ok(())
             }
-            Message::Gossip(envelope)
-            | Message::Broadcast(envelope)
-            | Message::Unicast { envelope, .. }
+            MeshMessage::Gossip(envelope)
+            | MeshMessage::Broadcast(envelope)
+            | MeshMessage::Unicast { envelope, .. }
                 if call
                     .channels
                     .get(&envelope.channel)
@@ -276,17 +295,17 @@ impl Mesh {
                 self.statistics.counters.channels_refused += 1;
                 Ok(())
             }
-            Message::Gossip(envelope) => self.on_gossip(call, conn, from, envelope),
-            Message::Broadcast(envelope) => self.on_broadcast(call, conn, envelope),
-            Message::Unicast { to, envelope, raw } => {
+            MeshMessage::Gossip(envelope) => self.on_gossip(call, conn, from, envelope),
+            MeshMessage::Broadcast(envelope) => self.on_broadcast(call, conn, envelope),
+            MeshMessage::Unicast { to, envelope, raw } => {
                 self.on_unicast(call, conn, to, envelope, raw)
             }
-            Message::Reconcile(payload) => {
+            MeshMessage::Reconcile(payload) => {
                 self.on_reconcile(call, conn, &payload);
                 Ok(())
             }
-            Message::OverlayControl { index, tag, data } => {
-                self.out.push(Output::OverlayControlReceived {
+            MeshMessage::OverlayControl { index, tag, data } => {
+                self.out.push(MeshOutput::OverlayControlReceived {
                     conn,
                     index,
                     tag,
@@ -297,27 +316,27 @@ impl Mesh {
         };
 
         call.sender = None;
-        if let Err(Rejected(reason)) = verdict {
+        if let Err(RejectedMessage(reason)) = verdict {
             self.to_close.push((conn, reason));
         }
     }
 
     fn on_gossip(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         conn: ConnId,
         from: PeerName,
-        envelope: Envelope,
-    ) -> Result<(), Rejected> {
-        let Envelope {
+        envelope: GossipEnvelope,
+    ) -> Result<(), RejectedMessage> {
+        let GossipEnvelope {
             channel, payload, ..
         } = envelope;
-        let relay = Relay::Gossip { except: from };
+        let relay = RelayRule::Gossip { except: from };
 
         if channel == TOPOLOGY {
             let (changed, _) = self.apply_topology(call, &payload);
             if !changed.is_empty() {
-                self.relay(call, channel.into(), relay, Item::Peers(changed));
+                self.relay(call, channel.into(), relay, QueueItem::Peers(changed));
             }
             return Ok(());
         }
@@ -335,7 +354,12 @@ impl Mesh {
                 .insert_if_new(call.now, &name, &payload)
             && self.may_relay(call.now, conn)
         {
-            self.relay(call, name, relay, Item::Relayed(VecDeque::from([payload])));
+            self.relay(
+                call,
+                name,
+                relay,
+                QueueItem::Relayed(VecDeque::from([payload])),
+            );
         }
 
         Ok(())
@@ -343,11 +367,11 @@ impl Mesh {
 
     fn on_broadcast(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         conn: ConnId,
-        envelope: Envelope,
-    ) -> Result<(), Rejected> {
-        let Envelope {
+        envelope: GossipEnvelope,
+    ) -> Result<(), RejectedMessage> {
+        let GossipEnvelope {
             channel,
             source,
             payload,
@@ -357,11 +381,11 @@ impl Mesh {
             return Ok(());
         }
 
-        let relay = Relay::Broadcast { origin: source };
+        let relay = RelayRule::Broadcast { origin: source };
         if channel == TOPOLOGY {
             let (_, mentioned) = self.apply_topology(call, &payload);
             if !mentioned.is_empty() && self.may_relay(call.now, conn) {
-                self.relay(call, channel.into(), relay, Item::Peers(mentioned));
+                self.relay(call, channel.into(), relay, QueueItem::Peers(mentioned));
             }
             return Ok(());
         }
@@ -382,7 +406,7 @@ impl Mesh {
                 call,
                 name,
                 relay,
-                Item::Relayed(VecDeque::from([payload.into()])),
+                QueueItem::Relayed(VecDeque::from([payload.into()])),
             );
         }
 
@@ -391,12 +415,12 @@ impl Mesh {
 
     fn on_unicast(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         from: ConnId,
         to: PeerName,
-        envelope: Envelope,
+        envelope: GossipEnvelope,
         raw: Option<Vec<u8>>,
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), RejectedMessage> {
         if envelope.source == self.config.name {
             self.statistics.counters.loops_cut += 1;
             return Ok(());
@@ -410,7 +434,7 @@ impl Mesh {
             return Ok(());
         }
 
-        let Envelope {
+        let GossipEnvelope {
             channel,
             source,
             payload,
@@ -422,7 +446,8 @@ impl Mesh {
         }
 
         if channel == TOPOLOGY {
-            // No peer sends topology unicasts, and the neighbour that relayed this one is not to blame.
+            // No peer sends topology unicasts, and the neighbour that relayed this one is not to
+            // blame.
             self.skip_topology(format_args!(
                 "a unicast of {} bytes from {source}",
                 payload.len()
@@ -436,8 +461,9 @@ impl Mesh {
         .unwrap_or(Ok(()))
     }
 
-    /// Returns whether a unicast of this size, in bytes, fits the share of the queue that relayed messages have. A sender of
-    /// many that may get lost asks first, because a full queue closes its connection.
+    /// Returns whether a unicast of this size, in bytes, fits the share of the queue that relayed
+    /// messages have. A sender of many that may get lost asks first, because a full queue closes
+    /// its connection.
     #[must_use]
     pub fn has_room_for_unicast(&self, to: PeerName, bytes: usize) -> bool {
         self.unicast_connection(to)
@@ -466,8 +492,8 @@ impl Mesh {
         may
     }
 
-    /// Forwards a unicast unchanged, but never back to the neighbour that sent it: unicasts have no hop limit that
-    /// would end such a loop.
+    /// Forwards a unicast unchanged, but never back to the neighbour that sent it: unicasts have no
+    /// hop limit that would end such a loop.
     fn forward(&mut self, from: ConnId, to: PeerName, body: Vec<u8>) {
         match self.unicast_connection(to) {
             Ok(hop) if hop == from => self.statistics.counters.loops_cut += 1,
@@ -487,8 +513,9 @@ impl Mesh {
         name
     }
 
-    /// Counts an unusable topology message, and logs the 1st, 2nd, 4th, 8th and so on. The connection stays open,
-    /// because a new connection would deliver the same message (wire.md 12.1).
+    /// Counts an unusable topology message, and logs the 1st, 2nd, 4th, 8th and so on. The
+    /// connection stays open, because a new connection would deliver the same message (wire.md
+    /// 12.1).
     fn skip_topology(&mut self, what: std::fmt::Arguments<'_>) {
         let skipped = &mut self.statistics.counters.topology_messages_skipped;
         *skipped += 1;
@@ -497,10 +524,11 @@ impl Mesh {
         }
     }
 
-    /// Applies a topology payload; returns the names of updated peers and of all peers in the payload.
+    /// Applies a topology payload; returns the names of updated peers and of all peers in the
+    /// payload.
     fn apply_topology(
         &mut self,
-        call: &Call<'_>,
+        call: &MeshCall<'_>,
         payload: &[u8],
     ) -> (BTreeSet<PeerName>, BTreeSet<PeerName>) {
         let mut skipped = 0;
@@ -518,7 +546,7 @@ impl Mesh {
     }
 
     /// Merges topology records of other peers into the local table.
-    pub(super) fn merge_topology(&mut self, now: Now, update: Vec<PeerSummary>) -> Applied {
+    pub(super) fn merge_topology(&mut self, now: Now, update: Vec<PeerSummary>) -> AppliedTopology {
         let known = self.peers.len();
         let applied = self.peers.apply(update);
         if self.peers.len() > known {
@@ -549,47 +577,52 @@ impl Mesh {
     }
 
     /// Sends the topology update that follows local events (wire.md 4.2.4).
-    pub(super) fn send_update(&mut self, call: &mut Call<'_>) {
+    pub(super) fn send_update(&mut self, call: &mut MeshCall<'_>) {
         let mut names = std::mem::take(&mut self.timers.changed_peers);
         names.insert(self.config.name);
         self.relay(
             call,
             TOPOLOGY.into(),
             self.to_any_neighbour(),
-            Item::Peers(names),
+            QueueItem::Peers(names),
         );
     }
 
     /// Sends the full state of every channel, each to a new random choice of neighbours.
-    pub(super) fn gossip_everything(&mut self, call: &mut Call<'_>) {
+    pub(super) fn gossip_everything(&mut self, call: &mut MeshCall<'_>) {
         self.update_checksum(call.channels);
         let all_agree = self
             .connections
             .values()
             .all(|c| c.checksum == Some(self.checksum));
 
-        let relay = Relay::Periodic;
-        self.relay(call, TOPOLOGY.into(), relay, Item::AllPeers);
+        let relay = RelayRule::Periodic;
+        self.relay(call, TOPOLOGY.into(), relay, QueueItem::AllPeers);
         for name in call.channels.names() {
-            // If all neighbours agree, skip collecting the full state, which would read all records.
+            // If all neighbours agree, skip collecting the full state, which would read all
+            // records.
             if all_agree && let Some(records) = call.channels.get(name).and_then(|c| c.reconcile())
             {
                 for peer in self.connections.peers() {
                     records.up_to_date(peer);
                 }
             } else if let Some(data) = self.full_state(call, name) {
-                self.relay(call, name.into(), relay, Item::Data(data));
+                self.relay(call, name.into(), relay, QueueItem::Data(data));
             }
         }
     }
 
     /// Returns the forwarding rule for gossip that leaves out no neighbour.
-    fn to_any_neighbour(&self) -> Relay {
+    fn to_any_neighbour(&self) -> RelayRule {
         let except = self.config.name;
-        Relay::Gossip { except }
+        RelayRule::Gossip { except }
     }
 
-    pub(super) fn full_state(&mut self, call: &mut Call<'_>, channel: &str) -> Option<GossipData> {
+    pub(super) fn full_state(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        channel: &str,
+    ) -> Option<GossipData> {
         self.with_channel(call, channel, |channel, context| {
             channel.full_state(context)
         })
@@ -599,10 +632,10 @@ impl Mesh {
     /// Forwards an item now, or after the recalculation of routes if one is pending.
     pub(super) fn relay(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         channel: Arc<str>,
-        relay: Relay,
-        item: Item,
+        relay: RelayRule,
+        item: QueueItem,
     ) {
         if self.is_flooding() && self.flood_item(&channel, &item) {
             return;
@@ -612,10 +645,10 @@ impl Mesh {
             return;
         }
 
-        // After a peer has joined, news of the topology comes from all neighbours. It goes on to one choice of neighbours,
-        // and not to another choice for each sender.
+        // After a peer has joined, news of the topology comes from all neighbours. It goes on to
+        // one choice of neighbours, and not to another choice for each sender.
         let relay = match relay {
-            Relay::Gossip { .. }
+            RelayRule::Gossip { .. }
                 if *channel == *TOPOLOGY && self.pending_gossip.has_gossip(&channel) =>
             {
                 self.to_any_neighbour()
@@ -631,20 +664,26 @@ impl Mesh {
         }
     }
 
-    pub(super) fn send_pending_gossip(&mut self, call: &mut Call<'_>) {
+    pub(super) fn send_pending_gossip(&mut self, call: &mut MeshCall<'_>) {
         let pending = std::mem::take(&mut self.pending_gossip);
         for ((channel, relay), item) in pending.items {
             self.relay_now(call, &channel, relay, item);
         }
     }
 
-    fn relay_now(&mut self, call: &mut Call<'_>, channel: &Arc<str>, relay: Relay, item: Item) {
+    fn relay_now(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        channel: &Arc<str>,
+        relay: RelayRule,
+        item: QueueItem,
+    ) {
         let (hops, slot) = match relay {
-            Relay::Gossip { except } => (self.neighbours_for_news(except), Slot::Gossip),
-            Relay::Periodic => (self.neighbours_to_compare(call, channel), Slot::Gossip),
-            Relay::Broadcast { origin } => (
+            RelayRule::Gossip { except } => (self.neighbours_for_news(except), QueueSlot::Gossip),
+            RelayRule::Periodic => (self.neighbours_to_compare(call, channel), QueueSlot::Gossip),
+            RelayRule::Broadcast { origin } => (
                 self.routes.broadcast(origin, Edges::All).to_vec(),
-                Slot::Broadcast(origin),
+                QueueSlot::Broadcast(origin),
             ),
         };
 

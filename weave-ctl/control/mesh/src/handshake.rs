@@ -1,6 +1,7 @@
 //! Handshake of two peers: header, encryption flag, features (wire.md 2.2, 2.3, 2.5).
 //!
-//! Error texts equal those of Weave Net, because users and scripts know them from `weave status connections`.
+//! Error texts equal those of Weave Net, because users and scripts know them from `weave status
+//! connections`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -9,11 +10,13 @@ use weave_types::name::{InvalidPeerName, PeerName, ShortId};
 
 use super::gob::{Decoder, GobError, encode_strings};
 
-/// Protocol version with a password or without one. Every peer since Weave Net 1.1 has it (wire.md 1.7).
+/// Protocol version with a password or without one. Every peer since Weave Net 1.1 has it (wire.md
+/// 1.7).
 pub const CLASSIC: u8 = 2;
 /// Protocol version with host keys (wire.md 13.3).
 pub const KEYS: u8 = 3;
-/// Version in the header of a connection that carries frames (wire.md 14.1). No listener announces it.
+/// Version in the header of a connection that carries frames (wire.md 14.1). No listener announces
+/// it.
 pub const STREAM: u8 = 0xf0;
 
 /// Returns the header that both sides send first: protocol name, lowest and highest version.
@@ -38,8 +41,8 @@ pub const FLAG_PLAIN: u8 = 0;
 /// Flag byte of a peer with password; the peer's public key follows.
 pub const FLAG_ENCRYPTED: u8 = 1;
 
-/// Maximum size of a features map, in bytes; Weave Net's has about 180. The general limit for messages, 10 MiB, would
-/// let unauthenticated peers occupy too much memory.
+/// Maximum size of a features map, in bytes; Weave Net's has about 180. The general limit for
+/// messages, 10 MiB, would let unauthenticated peers occupy too much memory.
 pub const MAX_FEATURES: usize = 64 * 1024;
 
 /// Maximum number of unknown features, and maximum size of one (key and value), in bytes.
@@ -157,7 +160,7 @@ pub enum Dialect {
 
 /// Properties that a peer sends at the start of a connection (wire.md 2.5).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Features {
+pub struct PeerFeatures {
     pub name: PeerName,
     pub nickname: String,
     /// `UID`: identifier of the peer's process.
@@ -212,7 +215,7 @@ const KNOWN: [&str; 8] = [
     FLAVOUR, NAME, NICKNAME, UID, CONN_ID, SHORT_ID, TRUSTED, OVERLAYS,
 ];
 
-impl Features {
+impl PeerFeatures {
     /// Returns the dialect of the peer that has sent these features.
     #[must_use]
     pub fn dialect(&self) -> Dialect {
@@ -256,11 +259,12 @@ impl Features {
         encode_strings(&map)
     }
 
-    /// Decodes the body of the first message; checks the features in the order of wire.md 2.5. Unknown
-    /// features beyond the limits are dropped.
+    /// Decodes the body of the first message; checks the features in the order of wire.md 2.5.
+    /// Unknown features beyond the limits are dropped.
     ///
     /// # Errors
-    /// Fails if the body is not a gob map of strings, a required feature is missing, or a value is invalid.
+    /// Fails if the body is not a gob map of strings, a required feature is missing, or a value is
+    /// invalid.
     pub fn decode(body: &[u8]) -> Result<Self, FeaturesError> {
         let value = Decoder::new(body).require("features")?;
         let map = value.as_strings("features")?;
@@ -343,7 +347,7 @@ mod tests {
     ];
 
     /// Decodes `GOOD` with one value changed or removed.
-    fn decode_with(key: &str, value: Option<&str>) -> Result<Features, FeaturesError> {
+    fn decode_with(key: &str, value: Option<&str>) -> Result<PeerFeatures, FeaturesError> {
         let pairs: Vec<_> = GOOD
             .into_iter()
             .filter_map(|(k, v)| {
@@ -354,7 +358,7 @@ mod tests {
                 }
             })
             .collect();
-        Features::decode(&encode_strings(&pairs))
+        PeerFeatures::decode(&encode_strings(&pairs))
     }
 
     #[test]
@@ -366,7 +370,7 @@ mod tests {
              03 554944 14 3132343530383233333231373938373834353632
              06 436f6e6e4944 14 3137353735343338363836393935373833333136 07 54727573746564 05 66616c7365",
         );
-        let features = Features {
+        let features = PeerFeatures {
             name: "02:00:00:00:00:0b".parse().unwrap(),
             nickname: "beta".into(),
             uid: 12_450_823_321_798_784_562,
@@ -376,10 +380,10 @@ mod tests {
             overlays: Some(vec!["fastdp".into(), "sleeve".into()]),
             extra: BTreeMap::new(),
         };
-        assert_eq!(Features::decode(&body).unwrap(), features);
+        assert_eq!(PeerFeatures::decode(&body).unwrap(), features);
         // Only the order of the map's entries differs.
         assert_eq!(features.encode().len(), body.len());
-        assert_eq!(Features::decode(&features.encode()).unwrap(), features);
+        assert_eq!(PeerFeatures::decode(&features.encode()).unwrap(), features);
     }
 
     #[test]
@@ -511,7 +515,7 @@ mod tests {
             ("Trusted", "x"),
         ];
         let error = |pairs: &[(&str, &str)]| {
-            Features::decode(&encode_strings(pairs))
+            PeerFeatures::decode(&encode_strings(pairs))
                 .unwrap_err()
                 .to_string()
         };
@@ -535,7 +539,7 @@ mod tests {
         let mut pairs = GOOD.to_vec();
         pairs.extend(many.iter().map(|key| (key.as_str(), "v")));
         pairs.extend([("MTU", "1410"), ("Long", long.as_str())]);
-        let extra = Features::decode(&encode_strings(&pairs)).unwrap().extra;
+        let extra = PeerFeatures::decode(&encode_strings(&pairs)).unwrap().extra;
         assert_eq!(extra.len(), 32);
         assert_eq!(extra.get("MTU").map(String::as_str), Some("1410"));
         assert_eq!(extra.get("Long"), None);
@@ -545,7 +549,7 @@ mod tests {
     fn features_must_be_a_map_of_strings() {
         for hex in ["", "03 06 00 05", "0cff81020102ff8200010c0000 04ff820000"] {
             assert!(matches!(
-                Features::decode(&unhex(hex)),
+                PeerFeatures::decode(&unhex(hex)),
                 Err(FeaturesError::Gob(_))
             ));
         }
@@ -559,13 +563,13 @@ mod tests {
                               extra in prop::collection::btree_map("[A-Z]{9}", "[^\\pC\\p{Zl}\\p{Zp}]{0,9}", 0..9)) {
             let name = PeerName::from_u64(name).unwrap();
             let short_id = short_id.and_then(ShortId::new);
-            let ours = Features { name, nickname, uid, conn_id, short_id, trusted, overlays, extra };
-            prop_assert_eq!(Features::decode(&ours.encode()).unwrap(), ours);
+            let ours = PeerFeatures { name, nickname, uid, conn_id, short_id, trusted, overlays, extra };
+            prop_assert_eq!(PeerFeatures::decode(&ours.encode()).unwrap(), ours);
         }
 
         #[test]
         fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = Features::decode(&bytes);
+            let _ = PeerFeatures::decode(&bytes);
         }
     }
 }

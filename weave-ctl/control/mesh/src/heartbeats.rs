@@ -1,5 +1,6 @@
-//! Heartbeats of the connections (wire.md 2.6). Between weave peers they are all that an idle connection carries: the two
-//! ends take turns, which makes TCP's keepalive probes unnecessary, and a checksum in them replaces the periodic digests.
+//! Heartbeats of the connections (wire.md 2.6). Between weave peers they are all that an idle
+//! connection carries: the two ends take turns, which makes TCP's keepalive probes unnecessary, and
+//! a checksum in them replaces the periodic digests.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use weave_types::Now;
 
 use super::ConnId;
 use super::channel::Channels;
-use super::connection_table::Connection;
-use super::core::{Call, Mesh, Output};
+use super::connection_table::MeshConnection;
+use super::core::{Mesh, MeshCall, MeshOutput};
 use super::reconcile::{hash, mix};
 
 /// Interval of heartbeats to Weave Net, and to a peer that misses its turn.
@@ -16,7 +17,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// Time between a heartbeat of one weave peer and that of the other.
 pub const TURN: Duration = Duration::from_secs(8);
 
-impl Connection {
+impl MeshConnection {
     /// Schedules the first heartbeat.
     pub(super) fn start_heartbeats(&mut self, now: Now) {
         self.heartbeat_at = now + if self.sets_pace() { TURN } else { INTERVAL };
@@ -29,7 +30,7 @@ impl Connection {
 }
 
 impl Mesh {
-    pub(super) fn send_heartbeats(&mut self, call: &mut Call<'_>) {
+    pub(super) fn send_heartbeats(&mut self, call: &mut MeshCall<'_>) {
         let now = call.now;
         let mut needs_checksum = false;
         for (conn, connection) in self.connections.iter_mut() {
@@ -44,7 +45,7 @@ impl Mesh {
                 needs_checksum |= connection.reconciles;
 
                 if !std::mem::replace(&mut connection.queue.announced, true) {
-                    self.out.push(Output::Ready { conn });
+                    self.out.push(MeshOutput::Ready { conn });
                 }
             }
         }
@@ -57,7 +58,7 @@ impl Mesh {
     /// Handles the heartbeat of a weave peer. `clock` is in Unix seconds.
     pub(super) fn on_checksum(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         conn: ConnId,
         clock: i64,
         checksum: u64,

@@ -1,7 +1,7 @@
 //! Gossip channels on which each host publishes one record about itself (wire.md 13.10).
 //!
-//! A record is a line of JSON. Other hosts verify, store and relay the bytes that they have received, so a later version of
-//! weave can add fields.
+//! A record is a line of JSON. Other hosts verify, store and relay the bytes that they have
+//! received, so a later version of weave can add fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,27 +13,27 @@ use weave_types::name::PeerName;
 use crate::channel::ChannelContext;
 use crate::reconcile::{Checksum, Version, hash};
 use crate::record_set::{Keys, RecordSet, pass_on};
-use crate::records::{Limits, Provenance, Shares, correction};
+use crate::records::{ChannelLimits, OriginShares, Provenance, correction};
 use crate::serial;
-use crate::signing::{self, Signature, Subject};
+use crate::signing::{self, Signature, SignedSubject};
 
 /// Beginning of the last member of a signed line. The signature covers all bytes before it.
 const SIGNATURE: &str = ",\"signature\":\"";
 
 /// Content of a host's record on one channel. It is encoded as a JSON object.
-pub trait Content: Clone + PartialEq + Serialize + DeserializeOwned {
+pub trait HostRecordContent: Clone + PartialEq + Serialize + DeserializeOwned {
     /// Kind of the signed bytes.
-    const SUBJECT: Subject;
+    const SUBJECT: SignedSubject;
     /// Size limits of the channel, in the unit of [`Self::size`].
-    const LIMITS: Limits;
+    const LIMITS: ChannelLimits;
 
     /// Returns the room that the record takes if its line has this many bytes.
     fn size(&self, bytes: usize) -> usize {
         bytes
     }
 
-    /// Returns harmless content that replaces this where it has no room. That needs no signature, and wins over other content
-    /// of the same version. Without one, the earlier record stays.
+    /// Returns harmless content that replaces this where it has no room. That needs no signature,
+    /// and wins over other content of the same version. Without one, the earlier record stays.
     fn fallback(&self) -> Option<Self> {
         None
     }
@@ -58,8 +58,8 @@ pub struct HostRecord<T> {
 #[must_use]
 pub fn encode(
     record: &impl Serialize,
-    subject: Subject,
-    keys: Option<&dyn signing::Keys>,
+    subject: SignedSubject,
+    keys: Option<&dyn signing::MemberKeys>,
 ) -> String {
     let mut line = serde_json::to_string(record).unwrap_or_default();
     let Some(keys) = keys else { return line };
@@ -77,14 +77,14 @@ fn split(line: &str) -> Option<(&str, Signature)> {
 }
 
 /// Record with the line that its author has written.
-struct Stored<T> {
+struct StoredHostRecord<T> {
     record: HostRecord<T>,
     line: String,
     version: Version,
     is_fallback: bool,
 }
 
-impl<T: Content> Stored<T> {
+impl<T: HostRecordContent> StoredHostRecord<T> {
     fn new(record: HostRecord<T>, line: String) -> Self {
         let is_fallback = record.content.fallback().as_ref() == Some(&record.content);
         let tag = if is_fallback {
@@ -109,7 +109,7 @@ impl<T: Content> Stored<T> {
         Some(Self::new(serde_json::from_str(line).ok()?, line.to_owned()))
     }
 
-    fn of(record: HostRecord<T>, keys: Option<&dyn signing::Keys>) -> Self {
+    fn of(record: HostRecord<T>, keys: Option<&dyn signing::MemberKeys>) -> Self {
         let line = encode(&record, T::SUBJECT, keys);
         Self::new(record, line)
     }
@@ -118,7 +118,7 @@ impl<T: Content> Stored<T> {
         self.record.content.size(self.line.len() + 1)
     }
 
-    fn is_genuine(&self, keys: &dyn signing::Keys) -> bool {
+    fn is_genuine(&self, keys: &dyn signing::MemberKeys) -> bool {
         self.is_fallback
             || split(&self.line).is_some_and(|(signed, signature)| {
                 keys.is_signed_by(self.record.peer, T::SUBJECT, signed.as_bytes(), &signature)
@@ -137,9 +137,9 @@ pub struct HostRecords<T> {
     /// Content of this host's record, whether or not it is published.
     own: T,
     /// Published records, by the peer name as a number.
-    records: BTreeMap<u64, Stored<T>>,
+    records: BTreeMap<u64, StoredHostRecord<T>>,
     checksum: Checksum,
-    shares: Shares,
+    shares: OriginShares,
     unannounced: Keys,
     /// Hosts whose records have changed since [`Self::take_changed`].
     changed: BTreeSet<PeerName>,
@@ -148,8 +148,9 @@ pub struct HostRecords<T> {
     overtaken: Option<T>,
 }
 
-impl<T: Content> HostRecords<T> {
-    /// Creates the records of the host `name` from saved results of [`Self::line`]. `empty` is content that needs no record.
+impl<T: HostRecordContent> HostRecords<T> {
+    /// Creates the records of the host `name` from saved results of [`Self::line`]. `empty` is
+    /// content that needs no record.
     #[must_use]
     pub fn new(name: PeerName, empty: T, saved: &[String]) -> Self {
         let mut all = Self {
@@ -157,14 +158,17 @@ impl<T: Content> HostRecords<T> {
             own: empty,
             records: BTreeMap::new(),
             checksum: Checksum::default(),
-            shares: Shares::new(name, T::LIMITS),
+            shares: OriginShares::new(name, T::LIMITS),
             unannounced: Keys::new(),
             changed: BTreeSet::new(),
             must_repeat: false,
             overtaken: None,
         };
 
-        for stored in saved.iter().filter_map(|line| Stored::parse(line)) {
+        for stored in saved
+            .iter()
+            .filter_map(|line| StoredHostRecord::parse(line))
+        {
             all.store(stored);
         }
         all.changed.clear();
@@ -205,12 +209,14 @@ impl<T: Content> HostRecords<T> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns the latest record in this host's name that it had to correct: a forged one, or its own from before a loss of data.
+    /// Returns the latest record in this host's name that it had to correct: a forged one, or its
+    /// own from before a loss of data.
     pub fn take_overtaken(&mut self) -> Option<T> {
         self.overtaken.take()
     }
 
-    /// Sets the content of this host's record. Publishes it if it has changed, or if the published record lacks a signature.
+    /// Sets the content of this host's record. Publishes it if it has changed, or if the published
+    /// record lacks a signature.
     pub fn set_own(&mut self, out: &mut dyn ChannelContext, content: T) {
         let is_new = content != *self.get(self.name).unwrap_or(&self.own);
         self.own = content;
@@ -219,7 +225,8 @@ impl<T: Content> HostRecords<T> {
         }
     }
 
-    /// Repeats the latest change once, as a broadcast misses peers while the topology changes. Must be called every few seconds.
+    /// Repeats the latest change once, as a broadcast misses peers while the topology changes. Must
+    /// be called every few seconds.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
         if self.lacks_signature(out) {
             self.publish_next(out);
@@ -234,7 +241,7 @@ impl<T: Content> HostRecords<T> {
         self.unannounced.insert(peer.as_u64());
     }
 
-    fn stored(&self, peer: PeerName) -> Option<&Stored<T>> {
+    fn stored(&self, peer: PeerName) -> Option<&StoredHostRecord<T>> {
         self.records.get(&peer.as_u64())
     }
 
@@ -261,7 +268,7 @@ impl<T: Content> HostRecords<T> {
             content: self.own.clone(),
         };
 
-        self.store(Stored::of(record, out.keys()));
+        self.store(StoredHostRecord::of(record, out.keys()));
         self.must_repeat = true;
         self.broadcast_own(out);
     }
@@ -280,7 +287,7 @@ impl<T: Content> HostRecords<T> {
         self.changed.insert(peer);
     }
 
-    fn store(&mut self, new: Stored<T>) {
+    fn store(&mut self, new: StoredHostRecord<T>) {
         let peer = new.record.peer;
         self.remove(peer);
         self.checksum.add(peer.as_u64(), new.version);
@@ -289,7 +296,7 @@ impl<T: Content> HostRecords<T> {
     }
 
     /// Merges a genuine record, and returns whether it is new.
-    fn merge(&mut self, out: &mut dyn ChannelContext, new: Stored<T>) -> bool {
+    fn merge(&mut self, out: &mut dyn ChannelContext, new: StoredHostRecord<T>) -> bool {
         let peer = new.record.peer;
         if peer == self.name && !self.is_own_fallback(&new) {
             self.correct(out, new);
@@ -301,11 +308,13 @@ impl<T: Content> HostRecords<T> {
             return false;
         }
 
-        let growth = new.size().saturating_sub(old.map_or(0, Stored::size));
+        let growth = new
+            .size()
+            .saturating_sub(old.map_or(0, StoredHostRecord::size));
         if self.shares.admits(peer, growth, Provenance::Relayed) {
             self.store(new);
         } else if let Some(content) = new.record.content.fallback() {
-            self.store(Stored::of(
+            self.store(StoredHostRecord::of(
                 HostRecord {
                     content,
                     ..new.record
@@ -319,15 +328,16 @@ impl<T: Content> HostRecords<T> {
         true
     }
 
-    /// Returns whether a peer without room has replaced this host's record. That stands until the next [`Self::set_own`].
-    fn is_own_fallback(&self, new: &Stored<T>) -> bool {
+    /// Returns whether a peer without room has replaced this host's record. That stands until the
+    /// next [`Self::set_own`].
+    fn is_own_fallback(&self, new: &StoredHostRecord<T>) -> bool {
         let version = self.stored(self.name).map(|own| own.record.version);
         version == Some(new.record.version)
             && self.own.fallback().as_ref() == Some(&new.record.content)
     }
 
     /// Overtakes a record in this host's name that would win against its own.
-    fn correct(&mut self, out: &mut dyn ChannelContext, received: Stored<T>) {
+    fn correct(&mut self, out: &mut dyn ChannelContext, received: StoredHostRecord<T>) {
         let version = received.record.version;
         let next = match self.stored(self.name) {
             Some(own) => {
@@ -348,7 +358,7 @@ impl<T: Content> HostRecords<T> {
 /// Gossip channel whose state is [`HostRecords`].
 pub trait HostChannel {
     /// Content of the records.
-    type Content: Content;
+    type Content: HostRecordContent;
     /// Returns the records.
     fn hosts(&self) -> &HostRecords<Self::Content>;
     /// Returns the same, to be changed.
@@ -366,7 +376,7 @@ pub trait HostChannel {
 }
 
 impl<C: HostChannel> RecordSet for C {
-    const LIMITS: Limits = C::Content::LIMITS;
+    const LIMITS: ChannelLimits = C::Content::LIMITS;
 
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
         let mut valid = Keys::new();
@@ -375,7 +385,7 @@ impl<C: HostChannel> RecordSet for C {
             .split(|byte| *byte == b'\n')
             .flat_map(str::from_utf8);
 
-        for received in lines.filter_map(Stored::parse) {
+        for received in lines.filter_map(StoredHostRecord::parse) {
             let peer = received.record.peer;
             let counts = out.is_known(peer) || self.outlives_peer(peer);
             if !counts || valid.contains(&peer.as_u64()) {

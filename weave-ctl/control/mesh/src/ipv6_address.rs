@@ -1,14 +1,14 @@
-//! Encoding of IPv6 addresses in topology gossip that stops Weave Net 2 from dialling them, which would always fail
-//! (wire.md 3.5.3). Weave Net 2 skips an inbound connection whose address has more than one colon and no brackets. So
-//! these connections are reported as inbound and written as `ADDRESS/PORT`, with `>` in front if they are really
-//! outbound.
+//! Encoding of IPv6 addresses in topology gossip that stops Weave Net 2 from dialling them, which
+//! would always fail (wire.md 3.5.3). Weave Net 2 skips an inbound connection whose address has
+//! more than one colon and no brackets. So these connections are reported as inbound and written as
+//! `ADDRESS/PORT`, with `>` in front if they are really outbound.
 
 use std::net::{SocketAddr, SocketAddrV6};
 
 use crate::summary::ConnectionSummary;
 
-/// Encodes the connection's IPv6 address; the caller must then send `Outbound` as false. Returns `None` for other
-/// addresses, and for those that [`decode`] would not restore exactly.
+/// Encodes the connection's IPv6 address; the caller must then send `Outbound` as false. Returns
+/// `None` for other addresses, and for those that [`decode`] would not restore exactly.
 pub(crate) fn encode(connection: &ConnectionSummary) -> Option<String> {
     let text = connection.remote_addr.strip_prefix('[')?;
     let (ip, port) = text.split_once("]:")?;
@@ -18,7 +18,8 @@ pub(crate) fn encode(connection: &ConnectionSummary) -> Option<String> {
     (restored == (connection.remote_addr.clone(), connection.outbound)).then_some(encoded)
 }
 
-/// Returns the address `[IP]:PORT`, and whether the reporting peer has dialled; `None` for other texts.
+/// Returns the address `[IP]:PORT`, and whether the reporting peer has dialled; `None` for other
+/// texts.
 pub(crate) fn decode(text: &str) -> Option<(String, bool)> {
     let (ip, port) = text.split_once('/')?;
     let (ip, dialled) = ip.strip_prefix('>').map_or((ip, false), |ip| (ip, true));

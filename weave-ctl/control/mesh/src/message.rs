@@ -2,7 +2,7 @@
 
 use weave_types::name::PeerName;
 
-use super::gob::{Decoder, Encoder, GobError, Type, put_bytes, put_uint};
+use super::gob::{Decoder, Encoder, GobError, GobType, put_bytes, put_uint};
 use super::name_claim::NameHolder;
 
 /// Maximum size of a message body in both directions, in bytes (wire.md 2.6).
@@ -10,7 +10,7 @@ pub const MAX_BODY: usize = 10 * 1024 * 1024;
 
 /// Envelope of a gossip message (wire.md 3.5.2).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Envelope {
+pub struct GossipEnvelope {
     /// Name of the channel.
     pub channel: String,
     /// Tag 4: neighbour that sent the message; tags 5 and 6: originator.
@@ -19,7 +19,7 @@ pub struct Envelope {
     pub payload: Vec<u8>,
 }
 
-impl Envelope {
+impl GossipEnvelope {
     /// Encodes the body of a unicast with this envelope.
     pub(crate) fn encode_unicast(&self, to: PeerName) -> Vec<u8> {
         encode_envelope(UNICAST, Some(to), self)
@@ -28,10 +28,11 @@ impl Envelope {
 
 /// Message with its tag (wire.md 2.6).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Message {
+pub enum MeshMessage {
     /// Tag 0.
     Heartbeat,
-    /// Tag 0 between neighbours with the feature `Gossip`: a heartbeat that describes the sender's state.
+    /// Tag 0 between neighbours with the feature `Gossip`: a heartbeat that describes the sender's
+    /// state.
     Checksum {
         /// Clock of the sender, in Unix seconds.
         clock: i64,
@@ -39,17 +40,17 @@ pub enum Message {
         checksum: u64,
     },
     /// Tag 4.
-    Gossip(Envelope),
+    Gossip(GossipEnvelope),
     /// Tag 5: message to one peer.
     Unicast {
         /// Destination.
         to: PeerName,
-        envelope: Envelope,
+        envelope: GossipEnvelope,
         /// Whole body as received, for forwarding byte for byte; `None` for messages of this peer.
         raw: Option<Vec<u8>>,
     },
     /// Tag 6.
-    Broadcast(Envelope),
+    Broadcast(GossipEnvelope),
     /// Tag 7: message of an overlay to its remote end.
     OverlayControl {
         /// Index into the list of common overlays.
@@ -64,8 +65,9 @@ pub enum Message {
     /// Tag 16, only to peers with the feature `Instance`: another peer has the recipient's name.
     NameTaken(Box<NameHolder>),
     /// Tag 18, not sent to Weave Net: proof of the sender's current password.
-    Password(Proof),
-    /// Tag 19, not sent to Weave Net: proof of the sender's host key, on a connection that was made with a password.
+    Password(PasswordProof),
+    /// Tag 19, not sent to Weave Net: proof of the sender's host key, on a connection that was made
+    /// with a password.
     Key(String),
     /// Tag 20, only in a partial mesh: the sender does not need the connection.
     Release,
@@ -86,13 +88,14 @@ const KEY: u8 = 19;
 /// Not part of Weave Net's protocol.
 const RELEASE: u8 = 20;
 
-impl Message {
+impl MeshMessage {
     /// Decodes a message body (without length, decrypted).
     ///
-    /// Returns `None` for messages that must be skipped and counted without closing the connection: an empty body, an
-    /// unknown tag (also 1 to 3, used only by releases without overlay negotiation), overlay control without index or
-    /// tag, an envelope with an invalid peer name, an incomplete `NameTaken`, a password proof of the wrong size.
-    /// An error closes the connection (wire.md 2.6).
+    /// Returns `None` for messages that must be skipped and counted without closing the connection:
+    /// an empty body, an unknown tag (also 1 to 3, used only by releases without overlay
+    /// negotiation), overlay control without index or tag, an envelope with an invalid peer name,
+    /// an incomplete `NameTaken`, a password proof of the wrong size. An error closes the
+    /// connection (wire.md 2.6).
     ///
     /// # Errors
     /// Fails if the gob encoding of a known message is malformed.
@@ -122,7 +125,7 @@ impl Message {
             PASSWORD => payload
                 .try_into()
                 .ok()
-                .map(Proof::from_bytes)
+                .map(PasswordProof::from_bytes)
                 .map(Self::Password),
             KEY => String::from_utf8(payload.to_vec()).ok().map(Self::Key),
             RELEASE => Some(Self::Release),
@@ -130,7 +133,8 @@ impl Message {
         })
     }
 
-    /// Encodes the body: tag and payload, without length. A unicast with `raw` is returned unchanged.
+    /// Encodes the body: tag and payload, without length. A unicast with `raw` is returned
+    /// unchanged.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
@@ -157,16 +161,19 @@ impl Message {
     }
 }
 
-fn decode_checksum(payload: &[u8]) -> Option<Message> {
+fn decode_checksum(payload: &[u8]) -> Option<MeshMessage> {
     let (clock, checksum) = payload.split_first_chunk::<8>()?;
-    Some(Message::Checksum {
+    Some(MeshMessage::Checksum {
         clock: i64::from_be_bytes(*clock),
         checksum: u64::from_be_bytes(checksum.try_into().ok()?),
     })
 }
 
 /// Returns the destination (or the source if there is none) and the envelope.
-fn decode_envelope(payload: &[u8], tag: u8) -> Result<Option<(PeerName, Envelope)>, GobError> {
+fn decode_envelope(
+    payload: &[u8],
+    tag: u8,
+) -> Result<Option<(PeerName, GossipEnvelope)>, GobError> {
     let mut decoder = Decoder::new(payload);
     let channel = decoder.require("channel")?.as_str("channel")?.to_owned();
     let source = decoder.require("source")?.as_uint("source")?;
@@ -179,7 +186,7 @@ fn decode_envelope(payload: &[u8], tag: u8) -> Result<Option<(PeerName, Envelope
 
     let names = PeerName::from_u64(to).zip(PeerName::from_u64(source));
     Ok(names.map(|(to, source)| {
-        let envelope = Envelope {
+        let envelope = GossipEnvelope {
             channel,
             source,
             payload,
@@ -188,27 +195,27 @@ fn decode_envelope(payload: &[u8], tag: u8) -> Result<Option<(PeerName, Envelope
     }))
 }
 
-fn encode_envelope(tag: u8, to: Option<PeerName>, envelope: &Envelope) -> Vec<u8> {
+fn encode_envelope(tag: u8, to: Option<PeerName>, envelope: &GossipEnvelope) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    encoder.encode_with(&Type::String, |out| {
+    encoder.encode_with(&GobType::String, |out| {
         put_bytes(out, envelope.channel.as_bytes())
     });
     for peer in [envelope.source].into_iter().chain(to) {
-        encoder.encode_with(&Type::Uint, |out| put_uint(out, peer.as_u64()));
+        encoder.encode_with(&GobType::Uint, |out| put_uint(out, peer.as_u64()));
     }
-    encoder.encode_with(&Type::Bytes, |out| put_bytes(out, &envelope.payload));
+    encoder.encode_with(&GobType::Bytes, |out| put_bytes(out, &envelope.payload));
 
     let mut body = encoder.finish();
     body.insert(0, tag);
     body
 }
 
-/// Proof that one end of a connection knows a password. The proof is bound to the connection and the
-/// direction, so it cannot be forged or replayed without the password.
+/// Proof that one end of a connection knows a password. The proof is bound to the connection and
+/// the direction, so it cannot be forged or replayed without the password.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Proof([u8; Proof::SIZE]);
+pub struct PasswordProof([u8; PasswordProof::SIZE]);
 
-impl Proof {
+impl PasswordProof {
     /// Size of a proof, in bytes.
     pub(crate) const SIZE: usize = 32;
 
@@ -226,7 +233,7 @@ impl Proof {
 }
 
 /// Hidden, because a proof allows offline guessing of the password.
-impl std::fmt::Debug for Proof {
+impl std::fmt::Debug for PasswordProof {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Proof(..)")
     }
@@ -244,8 +251,8 @@ mod tests {
         PeerName::from_u64(number).unwrap()
     }
 
-    fn envelope(channel: &str) -> Envelope {
-        Envelope {
+    fn envelope(channel: &str) -> GossipEnvelope {
+        GossipEnvelope {
             channel: channel.into(),
             source: name(0x0200_0000_0001),
             payload: vec![0xaa, 0xbb],
@@ -259,23 +266,23 @@ mod tests {
     #[test]
     fn envelopes_equal_those_of_weave_net() {
         let body = tagged(4, &vector("envelope"));
-        let gossip = Message::Gossip(envelope("topology"));
-        assert_eq!(Message::decode(&body).unwrap().unwrap(), gossip);
+        let gossip = MeshMessage::Gossip(envelope("topology"));
+        assert_eq!(MeshMessage::decode(&body).unwrap().unwrap(), gossip);
         assert_eq!(gossip.encode(), body);
 
         let body = tagged(6, &vector("envelope"));
-        let broadcast = Message::Broadcast(envelope("topology"));
-        assert_eq!(Message::decode(&body).unwrap().unwrap(), broadcast);
+        let broadcast = MeshMessage::Broadcast(envelope("topology"));
+        assert_eq!(MeshMessage::decode(&body).unwrap().unwrap(), broadcast);
         assert_eq!(broadcast.encode(), body);
 
         let body = tagged(5, &vector("envelope-unicast"));
-        let unicast = |raw| Message::Unicast {
+        let unicast = |raw| MeshMessage::Unicast {
             to: name(0x0200_0000_0002),
             envelope: envelope("IPallocation"),
             raw,
         };
         assert_eq!(
-            Message::decode(&body).unwrap().unwrap(),
+            MeshMessage::decode(&body).unwrap().unwrap(),
             unicast(Some(body.clone()))
         );
         assert_eq!(unicast(None).encode(), body);
@@ -285,24 +292,24 @@ mod tests {
     fn a_unicast_is_forwarded_byte_for_byte() {
         // Weave Net ignores and forwards the extra bytes behind the payload.
         let body = [tagged(5, &vector("envelope-unicast")), unhex("03 06 00 07")].concat();
-        let unicast = Message::decode(&body).unwrap().unwrap();
+        let unicast = MeshMessage::decode(&body).unwrap().unwrap();
         assert_eq!(unicast.encode(), body);
     }
 
     #[test]
     fn short_messages() {
         for (hex, message) in [
-            ("00", Some(Message::Heartbeat)),
+            ("00", Some(MeshMessage::Heartbeat)),
             (
                 "00 0000000000000007 0000000000000009",
-                Some(Message::Checksum {
+                Some(MeshMessage::Checksum {
                     clock: 7,
                     checksum: 9,
                 }),
             ),
             (
                 "07 01 03 059e",
-                Some(Message::OverlayControl {
+                Some(MeshMessage::OverlayControl {
                     index: 1,
                     tag: 3,
                     data: vec![0x05, 0x9e],
@@ -316,9 +323,9 @@ mod tests {
             ("ff", None),
             (
                 "12 000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f",
-                Some(Message::Password(Proof::from_bytes(std::array::from_fn(
-                    |n| n as u8,
-                )))),
+                Some(MeshMessage::Password(PasswordProof::from_bytes(
+                    std::array::from_fn(|n| n as u8),
+                ))),
             ),
             ("12 0001", None),
             // Source zero; source of more than 48 bits; destination zero.
@@ -326,7 +333,7 @@ mod tests {
             ("06 030c0000 0a0600f901000000000000 030a0000", None),
             ("05 030c0000 03060001 03060000 030a0000", None),
         ] {
-            let decoded = Message::decode(&unhex(hex)).unwrap();
+            let decoded = MeshMessage::decode(&unhex(hex)).unwrap();
             assert_eq!(decoded, message, "{hex}");
             if let Some(message) = decoded {
                 assert_eq!(message.encode(), unhex(hex));
@@ -349,7 +356,7 @@ mod tests {
             ),
             ("04 030c0005", GobError::Truncated),
         ] {
-            assert_eq!(Message::decode(&unhex(hex)), Err(error), "{hex}");
+            assert_eq!(MeshMessage::decode(&unhex(hex)), Err(error), "{hex}");
         }
     }
 
@@ -358,22 +365,22 @@ mod tests {
         fn messages_round_trip(channel in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", source in 1..1_u64 << 48, to in 1..1_u64 << 48,
                               payload in prop::collection::vec(any::<u8>(), 0..300), index: u8, tag: u8) {
             let data = payload.clone();
-            let envelope = Envelope { channel, source: name(source), payload };
+            let envelope = GossipEnvelope { channel, source: name(source), payload };
             for message in [
-                Message::Gossip(envelope.clone()),
-                Message::Broadcast(envelope.clone()),
-                Message::OverlayControl { index, tag, data },
+                MeshMessage::Gossip(envelope.clone()),
+                MeshMessage::Broadcast(envelope.clone()),
+                MeshMessage::OverlayControl { index, tag, data },
             ] {
-                prop_assert_eq!(Message::decode(&message.encode()).unwrap(), Some(message));
+                prop_assert_eq!(MeshMessage::decode(&message.encode()).unwrap(), Some(message));
             }
-            let body = Message::Unicast { to: name(to), envelope: envelope.clone(), raw: None }.encode();
-            let back = Message::Unicast { to: name(to), envelope, raw: Some(body.clone()) };
-            prop_assert_eq!(Message::decode(&body).unwrap(), Some(back));
+            let body = MeshMessage::Unicast { to: name(to), envelope: envelope.clone(), raw: None }.encode();
+            let back = MeshMessage::Unicast { to: name(to), envelope, raw: Some(body.clone()) };
+            prop_assert_eq!(MeshMessage::decode(&body).unwrap(), Some(back));
         }
 
         #[test]
         fn random_bodies_never_panic(tag in 0..20_u8, bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            let _ = Message::decode(&tagged(tag, &bytes));
+            let _ = MeshMessage::decode(&tagged(tag, &bytes));
         }
     }
 }

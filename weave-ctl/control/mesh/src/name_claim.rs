@@ -1,5 +1,5 @@
-//! Conflict resolution between two live peers with the same name: decides which one keeps it. Both ends come
-//! to the same result (wire.md 2.7, 12.24).
+//! Conflict resolution between two live peers with the same name: decides which one keeps it. Both
+//! ends come to the same result (wire.md 2.7, 12.24).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,16 +8,16 @@ use std::net::SocketAddr;
 use weave_types::name::PeerName;
 
 use super::gob::{Decoder, GobError, encode_strings};
-use super::handshake::Features;
+use super::handshake::PeerFeatures;
 
 /// Feature: time at which the name was chosen, in Unix seconds, decimal.
 pub(crate) const FEATURE_NAME_SINCE: &str = "NameSince";
-/// Feature: random number saved with the name, 16 hex digits. A peer with this feature also understands
-/// `Message::NameTaken` (tag 16).
+/// Feature: random number saved with the name, 16 hex digits. A peer with this feature also
+/// understands `Message::NameTaken` (tag 16).
 pub(crate) const FEATURE_INSTANCE: &str = "Instance";
-/// Feature: loss that a change of the name would cause, one digit (see [`Stake`]).
+/// Feature: loss that a change of the name would cause, one digit (see [`NameStake`]).
 pub(crate) const FEATURE_STAKE: &str = "Stake";
-/// Feature: whether the peer belongs to a cluster (see [`Standing`]).
+/// Feature: whether the peer belongs to a cluster (see [`ClusterStanding`]).
 pub(crate) const FEATURE_STANDING: &str = "Standing";
 
 const KEYS: [&str; 4] = [
@@ -32,7 +32,7 @@ const MAX_NICKNAME: usize = 256;
 
 /// Loss that a change of the name would cause, in ascending order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stake {
+pub enum NameStake {
     /// The peer owns nothing yet.
     #[default]
     Nothing,
@@ -46,7 +46,7 @@ pub enum Stake {
 
 /// Membership of a peer in a cluster, strongest first: a joining peer yields to an established one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum ClusterStanding {
     /// Connected to other peers since this Unix time, in seconds.
     Member(u64),
     /// The peer neither has neighbours nor was given any.
@@ -56,7 +56,7 @@ pub enum Standing {
     Joining,
 }
 
-impl Standing {
+impl ClusterStanding {
     fn parse(text: Option<&str>) -> Self {
         match text.map(str::parse) {
             Some(Ok(since)) => Self::Member(since),
@@ -76,11 +76,11 @@ impl Standing {
 
 /// Criteria that decide which of two peers keeps a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Claim {
+pub struct PeerNameClaim {
     /// Membership in a cluster.
-    pub standing: Standing,
+    pub standing: ClusterStanding,
     /// Loss that a change of the name would cause.
-    pub stake: Stake,
+    pub stake: NameStake,
     /// Time at which the name was chosen, in Unix seconds.
     pub since: u64,
     /// Random number saved with the name: equal only if a data directory was copied.
@@ -89,10 +89,10 @@ pub struct Claim {
     pub uid: u64,
 }
 
-impl Claim {
+impl PeerNameClaim {
     /// Reads the claim from the remote's features; `None` for Weave Net.
     #[must_use]
-    pub(crate) fn from_features(features: &Features) -> Option<Self> {
+    pub(crate) fn from_features(features: &PeerFeatures) -> Option<Self> {
         let values = KEYS.map(|key| features.extra.get(key).map(String::as_str));
         Self::parse(features.uid, values)
     }
@@ -100,12 +100,12 @@ impl Claim {
     /// Parses the values of [`KEYS`].
     fn parse(uid: u64, [stake, standing, since, instance]: [Option<&str>; 4]) -> Option<Self> {
         Some(Self {
-            standing: Standing::parse(standing),
+            standing: ClusterStanding::parse(standing),
             stake: match stake {
-                Some("1") => Stake::Space,
-                Some("2") => Stake::Containers,
-                Some("3") => Stake::Chosen,
-                _ => Stake::Nothing,
+                Some("1") => NameStake::Space,
+                Some("2") => NameStake::Containers,
+                Some("3") => NameStake::Chosen,
+                _ => NameStake::Nothing,
             },
             since: since?.parse().ok()?,
             instance: u64::from_str_radix(instance?, 16).ok()?,
@@ -125,16 +125,17 @@ impl Claim {
         ]
     }
 
-    /// Returns whether this peer must give up the name if the other one is alive. Of two different processes exactly
-    /// one yields, unless administrators chose both names. `other` is `None` for a Weave Net peer, which cannot yield.
+    /// Returns whether this peer must give up the name if the other one is alive. Of two different
+    /// processes exactly one yields, unless administrators chose both names. `other` is `None` for
+    /// a Weave Net peer, which cannot yield.
     #[must_use]
     pub(crate) fn yields_to(&self, other: Option<&Self>) -> bool {
-        self.stake != Stake::Chosen && other.is_none_or(|other| self.rank() > other.rank())
+        self.stake != NameStake::Chosen && other.is_none_or(|other| self.rank() > other.rank())
     }
 
     /// Returns the key by which claims are compared. The lowest one keeps the name.
     fn rank(&self) -> impl Ord + use<> {
-        let is_chosen = self.stake == Stake::Chosen;
+        let is_chosen = self.stake == NameStake::Chosen;
         (
             Reverse(is_chosen),
             self.standing,
@@ -153,12 +154,12 @@ pub struct NameHolder {
     pub(crate) nickname: String,
     /// Address of the other peer, as far as the sender knows it.
     pub(crate) address: Option<SocketAddr>,
-    pub(crate) claim: Claim,
-    /// True if the recipient must give up the name, in the sender's view; the other peer is told the
-    /// opposite.
+    pub(crate) claim: PeerNameClaim,
+    /// True if the recipient must give up the name, in the sender's view; the other peer is told
+    /// the opposite.
     pub(crate) yields: bool,
-    /// True if the sender has heard from the other peer since the recipient connected: the other peer is then
-    /// not an earlier process that left its connection behind.
+    /// True if the sender has heard from the other peer since the recipient connected: the other
+    /// peer is then not an earlier process that left its connection behind.
     pub(crate) alive: bool,
 }
 
@@ -204,7 +205,7 @@ impl NameHolder {
             name: map.get(NAME)?.parse().ok()?,
             nickname: nickname.unwrap_or_default().to_owned(),
             address: map.get(ADDRESS).and_then(|address| address.parse().ok()),
-            claim: Claim::parse(map.get(UID)?.parse().ok()?, claim_values)?,
+            claim: PeerNameClaim::parse(map.get(UID)?.parse().ok()?, claim_values)?,
             yields: map.get(YIELDS).copied() == Some("true"),
             alive: map.get(ALIVE).copied() == Some("true"),
         })
@@ -218,9 +219,9 @@ mod tests {
 
     use super::*;
 
-    fn claim(stake: Stake, since: u64, instance: u64, uid: u64) -> Claim {
-        Claim {
-            standing: Standing::Alone,
+    fn claim(stake: NameStake, since: u64, instance: u64, uid: u64) -> PeerNameClaim {
+        PeerNameClaim {
+            standing: ClusterStanding::Alone,
             stake,
             since,
             instance,
@@ -230,27 +231,27 @@ mod tests {
 
     #[test]
     fn a_joining_peer_yields_to_a_member() {
-        let with = |standing, claim| Claim { standing, ..claim };
-        let much = claim(Stake::Containers, 1, 1, 1);
-        let little = claim(Stake::Nothing, 2, 2, 2);
+        let with = |standing, claim| PeerNameClaim { standing, ..claim };
+        let much = claim(NameStake::Containers, 1, 1, 1);
+        let little = claim(NameStake::Nothing, 2, 2, 2);
         for (keeps, yields) in [
-            (Standing::Member(9), Standing::Alone),
-            (Standing::Member(9), Standing::Joining),
-            (Standing::Member(8), Standing::Member(9)),
-            (Standing::Alone, Standing::Joining),
+            (ClusterStanding::Member(9), ClusterStanding::Alone),
+            (ClusterStanding::Member(9), ClusterStanding::Joining),
+            (ClusterStanding::Member(8), ClusterStanding::Member(9)),
+            (ClusterStanding::Alone, ClusterStanding::Joining),
         ] {
             let keeps = with(keeps, little);
             let yields = with(yields, much);
             assert!(yields.yields_to(Some(&keeps)), "{yields:?}");
             assert!(!keeps.yields_to(Some(&yields)), "{keeps:?}");
         }
-        let chosen = with(Standing::Joining, claim(Stake::Chosen, 9, 9, 9));
-        assert!(with(Standing::Member(1), much).yields_to(Some(&chosen)));
+        let chosen = with(ClusterStanding::Joining, claim(NameStake::Chosen, 9, 9, 9));
+        assert!(with(ClusterStanding::Member(1), much).yields_to(Some(&chosen)));
     }
 
     #[test]
     fn the_peer_with_the_weaker_claim_yields() {
-        use Stake::{Chosen, Containers, Nothing, Space};
+        use NameStake::{Chosen, Containers, Nothing, Space};
         for (what, keeps, yields) in [
             (
                 "less to lose",
@@ -294,17 +295,21 @@ mod tests {
         assert!(!one.yields_to(None));
     }
 
-    fn claims() -> impl Strategy<Value = Claim> {
-        let stake = prop::sample::select(vec![Stake::Nothing, Stake::Space, Stake::Containers]);
+    fn claims() -> impl Strategy<Value = PeerNameClaim> {
+        let stake = prop::sample::select(vec![
+            NameStake::Nothing,
+            NameStake::Space,
+            NameStake::Containers,
+        ]);
         // Small numbers, so that many are equal.
         let standing = prop::sample::select(vec![
-            Standing::Member(1),
-            Standing::Member(2),
-            Standing::Alone,
-            Standing::Joining,
+            ClusterStanding::Member(1),
+            ClusterStanding::Member(2),
+            ClusterStanding::Alone,
+            ClusterStanding::Joining,
         ]);
         (stake, standing, 0..3_u64, 0..3_u64, 0..3_u64).prop_map(|(s, standing, since, i, uid)| {
-            Claim {
+            PeerNameClaim {
                 standing,
                 ..claim(s, since, i, uid)
             }

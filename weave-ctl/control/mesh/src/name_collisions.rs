@@ -2,32 +2,36 @@
 //!
 //! # Which peer keeps the name
 //!
-//! A peer's name has 48 bits. It is the one given with `--name`, or else the previous one, or else the MAC address of
-//! an existing bridge, or else a hash of machine ID and product UUID. `weave.redb` stores the name, the time of its
-//! choice, and a random number called the instance.
+//! A peer's name has 48 bits. It is the one given with `--name`, or else the previous one, or else
+//! the MAC address of an existing bridge, or else a hash of machine ID and product UUID.
+//! `weave.redb` stores the name, the time of its choice, and a random number called the instance.
 //!
-//! Cloned machines have the same name. Two live peers with one name notice this when they connect to each other, or a
-//! common neighbour notices it and notifies both (message tag 16, only for peers with an instance). All peers apply
-//! the same rule (`mesh::name_claim`) to decide which one keeps the name. The first difference counts:
+//! Cloned machines have the same name. Two live peers with one name notice this when they connect
+//! to each other, or a common neighbour notices it and notifies both (message tag 16, only for
+//! peers with an instance). All peers apply the same rule (`mesh::name_claim`) to decide which one
+//! keeps the name. The first difference counts:
 //!
 //! 1. a name given with `--name` is kept;
 //! 2. the host that has belonged to a cluster for longer keeps its name;
 //! 3. of two hosts without a cluster, the one that was configured to join another changes its name;
-//! 4. the host that would lose less changes its name (nothing, address space, or attached containers);
+//! 4. the host that would lose less changes its name (nothing, address space, or attached
+//!    containers);
 //! 5. then the one with the later name, the higher instance, the higher UID.
 //!
-//! A Weave Net peer cannot change its name, so the weave peer does. It first verifies that the conflicting peer is
-//! not a dead process of its own host: that peer must have shown activity, or still exist after 10 s. Clones without
-//! a common neighbour notice that their topology records replace each other.
+//! A Weave Net peer cannot change its name, so the weave peer does. It first verifies that the
+//! conflicting peer is not a dead process of its own host: that peer must have shown activity, or
+//! still exist after 10 s. Clones without a common neighbour notice that their topology records
+//! replace each other.
 //!
-//! The peer that yields saves a random name with the reason, and restarts within the same process. Containers keep
-//! their interfaces, and also their addresses unless other containers use them. The peer keeps its list of peers. If
-//! it had an address ring, it waits for the ring of the others instead of creating one. Pending commands are repeated
-//! automatically. The new name is then kept for at least an hour, so that no attacker can force one change after
-//! another.
+//! The peer that yields saves a random name with the reason, and restarts within the same process.
+//! Containers keep their interfaces, and also their addresses unless other containers use them. The
+//! peer keeps its list of peers. If it had an address ring, it waits for the ring of the others
+//! instead of creating one. Pending commands are repeated automatically. The new name is then kept
+//! for at least an hour, so that no attacker can force one change after another.
 //!
-//! The handshake carries this information in the features `Name`, `NameSince`, `Instance`, `Standing` (time since
-//! which the peer has belonged to a cluster) and `Stake` (what it would lose).
+//! The handshake carries this information in the features `Name`, `NameSince`, `Instance`,
+//! `ClusterStanding` (time since which the peer has belonged to a cluster) and `NameStake` (what it
+//! would lose).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -35,13 +39,14 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use super::core::{CompletedHandshake, Mesh, Output};
-use super::name_claim::{Claim, NameHolder, Stake, Standing};
+use super::core::{CompletedHandshake, Mesh, MeshOutput};
+use super::name_claim::{ClusterStanding, NameHolder, NameStake, PeerNameClaim};
 
 /// Time for which a collision is reported after its latest detection.
 pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(600);
-/// Time for which a collision must last before this peer yields, if the other peer might be an earlier process of this
-/// host. After this time, dead connections of an earlier process have been closed.
+/// Time for which a collision must last before this peer yields, if the other peer might be an
+/// earlier process of this host. After this time, dead connections of an earlier process have been
+/// closed.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 /// Time after which a new detection counts as a separate collision.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
@@ -50,7 +55,7 @@ const MAX_COLLISIONS: usize = 16;
 
 /// Live peer with the local peer's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Collision {
+pub struct PeerNameCollision {
     pub nickname: String,
     /// Address of the other peer, if known.
     pub address: Option<SocketAddr>,
@@ -59,12 +64,12 @@ pub struct Collision {
     /// Time of the latest detection.
     pub last: Now,
     /// Consequence and recommended action, for users.
-    pub outcome: Outcome,
+    pub outcome: CollisionOutcome,
 }
 
 /// Resolution of a name collision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Outcome {
+pub enum CollisionOutcome {
     #[error("this host takes another name by itself")]
     WeYield,
     #[error("the other host takes another name by itself")]
@@ -82,7 +87,7 @@ pub enum Outcome {
     Cloned,
 }
 
-impl Outcome {
+impl CollisionOutcome {
     /// Returns whether the collision ends without the user's help.
     #[must_use]
     pub fn resolves_itself(self) -> bool {
@@ -94,11 +99,11 @@ impl Outcome {
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Detection of a live peer with the local peer's name.
-struct Detection {
+struct DetectedCollision {
     nickname: String,
     address: Option<SocketAddr>,
     /// Consequence and recommended action, for users.
-    outcome: Outcome,
+    outcome: CollisionOutcome,
     /// True if the local peer must change its name.
     yields: bool,
     /// True if the other peer cannot be an earlier process of this one.
@@ -122,46 +127,48 @@ const RIVAL_RECORDS: u32 = 4;
 pub(super) struct NameConflict {
     rival: Option<ConflictingPeer>,
     /// Local claim to the name; `None` if the driver cannot change the name.
-    ours: Option<Claim>,
-    seen: BTreeMap<Option<IpAddr>, Collision>,
-    /// Whether the name is bound to a key. A neighbour's word is then not enough to make this peer yield.
+    ours: Option<PeerNameClaim>,
+    seen: BTreeMap<Option<IpAddr>, PeerNameCollision>,
+    /// Whether the name is bound to a key. A neighbour's word is then not enough to make this peer
+    /// yield.
     is_bound: bool,
     /// Earliest time at which a reported clone is dialled.
     probe_at: Now,
 }
 
 impl Mesh {
-    /// Sets the local claim to the name. Without a claim, collisions only lead to refused connections.
-    pub fn set_claim(&mut self, claim: Claim) {
+    /// Sets the local claim to the name. Without a claim, collisions only lead to refused
+    /// connections.
+    pub fn set_claim(&mut self, claim: PeerNameClaim) {
         self.name_conflict.ours = Some(claim);
     }
 
-    /// Notes that the name is bound to this host's key. Another peer with the name is then a clone, which only a handshake
-    /// with it can prove.
+    /// Notes that the name is bound to this host's key. Another peer with the name is then a clone,
+    /// which only a handshake with it can prove.
     pub fn bind_name(&mut self) {
         self.name_conflict.is_bound = true;
     }
 
     /// Returns the membership of this peer in a cluster.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> ClusterStanding {
         match self.lifecycle.member_since {
-            Some(since) => Standing::Member(since),
-            None if self.targets.active() > 0 => Standing::Joining,
-            None => Standing::Alone,
+            Some(since) => ClusterStanding::Member(since),
+            None if self.targets.active() > 0 => ClusterStanding::Joining,
+            None => ClusterStanding::Alone,
         }
     }
 
-    fn our_claim(&self) -> Option<Claim> {
+    fn our_claim(&self) -> Option<PeerNameClaim> {
         let standing = self.standing();
         self.name_conflict
             .ours
-            .map(|ours| Claim { standing, ..ours })
+            .map(|ours| PeerNameClaim { standing, ..ours })
     }
 
-    /// Handles a topology record that another process published in this peer's name. Repeated records come
-    /// from a clone that has no neighbour in common with this peer. Only its UID is known, so the UIDs
-    /// decide.
+    /// Handles a topology record that another process published in this peer's name. Repeated
+    /// records come from a clone that has no neighbour in common with this peer. Only its UID is
+    /// known, so the UIDs decide.
     pub(super) fn on_foreign_record(&mut self, now: Now, uid: u64) {
         let rival = self.name_conflict.rival.filter(|r| {
             let recent = now.saturating_sub(r.last) < FORGOTTEN_AFTER;
@@ -183,14 +190,14 @@ impl Mesh {
             let chosen = self.is_name_fixed();
             let yields = !chosen && self.config.uid > uid;
             let outcome = if chosen {
-                Outcome::NobodyYields
+                CollisionOutcome::NobodyYields
             } else if yields {
-                Outcome::WeYield
+                CollisionOutcome::WeYield
             } else {
-                Outcome::TheyYield
+                CollisionOutcome::TheyYield
             };
 
-            let detection = Detection {
+            let detection = DetectedCollision {
                 nickname: String::new(),
                 address: None,
                 outcome,
@@ -202,7 +209,7 @@ impl Mesh {
     }
 
     /// Collisions detected within `REPORT_PERIOD`.
-    pub fn collisions(&self, now: Now) -> impl Iterator<Item = &Collision> {
+    pub fn collisions(&self, now: Now) -> impl Iterator<Item = &PeerNameCollision> {
         let seen = self.name_conflict.seen.values();
         seen.filter(move |collision| now.saturating_sub(collision.last) < REPORT_PERIOD)
     }
@@ -214,7 +221,7 @@ impl Mesh {
 
     /// Handles a connection from a peer with the same name and another UID.
     pub(super) fn on_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
-        let claim = Claim::from_features(&handshake.features);
+        let claim = PeerNameClaim::from_features(&handshake.features);
         let address = self.listen_address(handshake.remote, handshake.outbound);
 
         // The remote answers, so it is not an earlier process, unless it has the same instance.
@@ -225,7 +232,7 @@ impl Mesh {
             .our_claim()
             .is_some_and(|ours| ours.yields_to(claim.as_ref()));
 
-        let detection = Detection {
+        let detection = DetectedCollision {
             nickname: handshake.features.nickname.clone(),
             address: Some(address),
             outcome: self.outcome(yields, claim.as_ref()),
@@ -235,8 +242,8 @@ impl Mesh {
         self.record_collision(now, detection);
     }
 
-    /// Handles a neighbour's report that another peer has the local peer's name. The report also says which of the two
-    /// must yield.
+    /// Handles a neighbour's report that another peer has the local peer's name. The report also
+    /// says which of the two must yield.
     pub(super) fn on_collision_report(&mut self, now: Now, holder: NameHolder) {
         if holder.name != self.config.name || holder.claim.uid == self.config.uid {
             return;
@@ -246,10 +253,10 @@ impl Mesh {
         if self.name_conflict.is_bound && self.name_conflict.probe_at <= now {
             self.name_conflict.probe_at = now + PROBE_INTERVAL;
             self.out
-                .extend(holder.address.map(|target| Output::Dial { target }));
+                .extend(holder.address.map(|target| MeshOutput::Dial { target }));
         }
 
-        let detection = Detection {
+        let detection = DetectedCollision {
             outcome: self.outcome(yields, Some(&holder.claim)),
             nickname: holder.nickname,
             address: holder.address,
@@ -263,15 +270,15 @@ impl Mesh {
     fn is_name_fixed(&self) -> bool {
         self.name_conflict
             .ours
-            .is_none_or(|ours| ours.stake == Stake::Chosen)
+            .is_none_or(|ours| ours.stake == NameStake::Chosen)
     }
 
     /// Records and logs a collision, and requests a new name if this peer must yield.
-    fn record_collision(&mut self, now: Now, detection: Detection) {
+    fn record_collision(&mut self, now: Now, detection: DetectedCollision) {
         let nickname = detection.nickname;
         let address = detection.address;
         let outcome = if self.name_conflict.is_bound {
-            Outcome::Cloned
+            CollisionOutcome::Cloned
         } else {
             detection.outcome
         };
@@ -296,7 +303,7 @@ impl Mesh {
         );
         tracing::warn!(error = %why, %outcome, "duplicate peer name");
 
-        let collision = Collision {
+        let collision = PeerNameCollision {
             nickname,
             address,
             first,
@@ -307,18 +314,18 @@ impl Mesh {
 
         if detection.yields && (detection.confirmed || now.saturating_sub(first) >= CONFIRMED_AFTER)
         {
-            self.out.push(Output::NameTaken(why));
+            self.out.push(MeshOutput::NameTaken(why));
         }
     }
 
-    fn outcome(&self, yields: bool, theirs: Option<&Claim>) -> Outcome {
+    fn outcome(&self, yields: bool, theirs: Option<&PeerNameClaim>) -> CollisionOutcome {
         match theirs {
-            _ if yields => Outcome::WeYield,
-            None => Outcome::NobodyYields,
-            Some(theirs) if self.is_name_fixed() && theirs.stake == Stake::Chosen => {
-                Outcome::BothChosen
+            _ if yields => CollisionOutcome::WeYield,
+            None => CollisionOutcome::NobodyYields,
+            Some(theirs) if self.is_name_fixed() && theirs.stake == NameStake::Chosen => {
+                CollisionOutcome::BothChosen
             }
-            Some(_) => Outcome::TheyYield,
+            Some(_) => CollisionOutcome::TheyYield,
         }
     }
 }

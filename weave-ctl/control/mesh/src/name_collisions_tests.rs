@@ -7,18 +7,18 @@ use weave_types::name::{PeerName, ShortId};
 
 use super::super::ConnId;
 use super::super::core::tests::NoChannels;
-use super::super::core::{Config, Input};
-use super::super::handshake::Features;
-use super::super::message::Message;
-use super::super::status::Retry;
+use super::super::core::{Config, MeshInput};
+use super::super::handshake::PeerFeatures;
+use super::super::message::MeshMessage;
+use super::super::status::NextRetry;
 use super::super::targets::ResolvedPeer;
 use super::*;
 
 const SHARED: u64 = 0x77;
 
-fn claim(stake: Stake, since: u64, instance: u64, uid: u64) -> Claim {
-    Claim {
-        standing: Standing::Alone,
+fn claim(stake: NameStake, since: u64, instance: u64, uid: u64) -> PeerNameClaim {
+    PeerNameClaim {
+        standing: ClusterStanding::Alone,
         stake,
         since,
         instance,
@@ -26,7 +26,7 @@ fn claim(stake: Stake, since: u64, instance: u64, uid: u64) -> Claim {
     }
 }
 
-fn mesh(name: u64, claim: Claim) -> Mesh {
+fn mesh(name: u64, claim: PeerNameClaim) -> Mesh {
     let mut mesh = Mesh::new(
         Config {
             name: PeerName::from_u64(name).unwrap(),
@@ -46,7 +46,7 @@ fn mesh(name: u64, claim: Claim) -> Mesh {
 
 /// Creates a mesh to which several peers with the same name connect.
 fn third() -> Mesh {
-    mesh(1, claim(Stake::Nothing, 0, 0, 1))
+    mesh(1, claim(NameStake::Nothing, 0, 0, 1))
 }
 
 fn seconds(n: u64) -> Now {
@@ -57,17 +57,18 @@ fn address(uid: u64) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, uid as u8], 6783))
 }
 
-/// Returns the connection of a peer with the shared name on host `uid`. `claim` is `None` for Weave Net.
-fn handshake(conn: u64, uid: u64, claim: Option<Claim>, dialled: bool) -> Input {
+/// Returns the connection of a peer with the shared name on host `uid`. `claim` is `None` for Weave
+/// Net.
+fn handshake(conn: u64, uid: u64, claim: Option<PeerNameClaim>, dialled: bool) -> MeshInput {
     let extra = claim.map_or_else(BTreeMap::new, |claim| BTreeMap::from(claim.features()));
     let remote = address(uid);
-    Input::HandshakeDone(Box::new(CompletedHandshake {
+    MeshInput::HandshakeDone(Box::new(CompletedHandshake {
         is_over_udp: false,
         conn: ConnId(conn),
         outbound: dialled,
         dialled: dialled.then_some(remote),
         remote,
-        features: Features {
+        features: PeerFeatures {
             name: PeerName::from_u64(SHARED).unwrap(),
             nickname: format!("host{uid}"),
             uid,
@@ -81,22 +82,26 @@ fn handshake(conn: u64, uid: u64, claim: Option<Claim>, dialled: bool) -> Input 
     }))
 }
 
-fn accept_peer(mesh: &mut Mesh, at: u64, conn: u64, claim: Claim) -> Vec<Output> {
+fn accept_peer(mesh: &mut Mesh, at: u64, conn: u64, claim: PeerNameClaim) -> Vec<MeshOutput> {
     let input = handshake(conn, claim.uid, Some(claim), false);
     mesh.handle(seconds(at), 0, input, &mut NoChannels)
 }
 
-fn added(outputs: &[Output]) -> bool {
-    outputs.iter().any(|o| matches!(o, Output::Added { .. }))
+fn added(outputs: &[MeshOutput]) -> bool {
+    outputs
+        .iter()
+        .any(|o| matches!(o, MeshOutput::Added { .. }))
 }
 
-fn gives_up(outputs: &[Output]) -> bool {
-    outputs.iter().any(|o| matches!(o, Output::NameTaken(_)))
+fn gives_up(outputs: &[MeshOutput]) -> bool {
+    outputs
+        .iter()
+        .any(|o| matches!(o, MeshOutput::NameTaken(_)))
 }
 
-fn final_message(outputs: &[Output]) -> Option<Message> {
+fn final_message(outputs: &[MeshOutput]) -> Option<MeshMessage> {
     outputs.iter().find_map(|o| match o {
-        Output::SendAndClose { body, .. } => Message::decode(body).unwrap(),
+        MeshOutput::SendAndClose { body, .. } => MeshMessage::decode(body).unwrap(),
         _ => None,
     })
 }
@@ -105,11 +110,11 @@ fn final_message(outputs: &[Output]) -> Option<Message> {
 #[test]
 fn clones_without_common_neighbours_are_detected() {
     for (uid, other, yields) in [(22, 21, true), (21, 22, false)] {
-        let mut ours = mesh(SHARED, claim(Stake::Space, 5, uid, uid));
+        let mut ours = mesh(SHARED, claim(NameStake::Space, 5, uid, uid));
         let mut outputs = Vec::new();
         for at in 0..15 {
             ours.on_foreign_record(seconds(at), other);
-            outputs.extend(ours.handle(seconds(at), 0, Input::Tick, &mut NoChannels));
+            outputs.extend(ours.handle(seconds(at), 0, MeshInput::Tick, &mut NoChannels));
             assert!(
                 at >= 10 || !gives_up(&outputs),
                 "{at} s: it may be an earlier process"
@@ -122,23 +127,23 @@ fn clones_without_common_neighbours_are_detected() {
 }
 
 /// Returns the message about a name collision that was sent on a connection.
-fn sent_collision_report(mesh: &mut Mesh, conn: u64) -> Option<Message> {
+fn sent_collision_report(mesh: &mut Mesh, conn: u64) -> Option<MeshMessage> {
     std::iter::from_fn(|| mesh.poll_send(ConnId(conn), 0, &mut NoChannels))
-        .filter_map(|body| Message::decode(&body).unwrap())
-        .find(|message| matches!(message, Message::NameTaken(_)))
+        .filter_map(|body| MeshMessage::decode(&body).unwrap())
+        .find(|message| matches!(message, MeshMessage::NameTaken(_)))
 }
 
 /// Delivers a message from a neighbour on connection 1, which is created if necessary.
-fn deliver(mesh: &mut Mesh, at: u64, message: &Message) -> Vec<Output> {
+fn deliver(mesh: &mut Mesh, at: u64, message: &MeshMessage) -> Vec<MeshOutput> {
     if mesh.connections_status(seconds(at)).is_empty() {
         let mut input = handshake(1, 9, None, false);
-        if let Input::HandshakeDone(handshake) = &mut input {
+        if let MeshInput::HandshakeDone(handshake) = &mut input {
             handshake.features.name = PeerName::from_u64(9).unwrap();
         }
         mesh.handle(seconds(at), 0, input, &mut NoChannels);
     }
 
-    let input = Input::Received {
+    let input = MeshInput::Received {
         conn: ConnId(1),
         message: message.clone(),
     };
@@ -147,12 +152,12 @@ fn deliver(mesh: &mut Mesh, at: u64, message: &Message) -> Vec<Output> {
 
 #[test]
 fn one_of_two_colliding_peers_yields_and_both_retry() {
-    let older = claim(Stake::Space, 5, 1, 21);
-    let younger = claim(Stake::Space, 6, 2, 22);
+    let older = claim(NameStake::Space, 5, 1, 21);
+    let younger = claim(NameStake::Space, 6, 2, 22);
     for (ours, theirs, yields) in [(older, younger, false), (younger, older, true)] {
         // Each peer was given the address of the other one.
-        let theirs = Claim {
-            standing: Standing::Joining,
+        let theirs = PeerNameClaim {
+            standing: ClusterStanding::Joining,
             ..theirs
         };
         let mut mesh = mesh(SHARED, ours);
@@ -161,7 +166,7 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
             addr: address(theirs.uid),
             port_given: true,
         };
-        let connect = Input::Connect {
+        let connect = MeshInput::Connect {
             peers: vec![direct],
             replace: false,
         };
@@ -182,7 +187,7 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
                 .contains("peer names collision")
         );
         assert!(
-            matches!(status.retry, Some(Retry::In(_))),
+            matches!(status.retry, Some(NextRetry::In(_))),
             "{:?}",
             status.retry
         );
@@ -197,7 +202,7 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
 
 #[test]
 fn weave_net_and_chosen_names_never_yield() {
-    let mut ours = mesh(SHARED, claim(Stake::Containers, 5, 1, 21));
+    let mut ours = mesh(SHARED, claim(NameStake::Containers, 5, 1, 21));
     let weave_net = || handshake(1, 22, None, false);
     assert!(gives_up(&ours.handle(
         Now::ZERO,
@@ -206,7 +211,7 @@ fn weave_net_and_chosen_names_never_yield() {
         &mut NoChannels
     )));
 
-    let mut ours = mesh(SHARED, claim(Stake::Chosen, 5, 1, 21));
+    let mut ours = mesh(SHARED, claim(NameStake::Chosen, 5, 1, 21));
     for at in [0, 20, 40] {
         assert!(!gives_up(&ours.handle(
             seconds(at),
@@ -221,8 +226,8 @@ fn weave_net_and_chosen_names_never_yield() {
 
 #[test]
 fn a_copied_data_directory_must_be_confirmed() {
-    let keeps = claim(Stake::Space, 5, 1, 21);
-    let yields = claim(Stake::Space, 5, 1, 22);
+    let keeps = claim(NameStake::Space, 5, 1, 21);
+    let yields = claim(NameStake::Space, 5, 1, 22);
     let mut ours = mesh(SHARED, yields);
     for (at, gone) in [(0, false), (5, false), (11, true)] {
         assert_eq!(
@@ -241,14 +246,14 @@ fn a_copied_data_directory_must_be_confirmed() {
 
 #[test]
 fn a_common_neighbour_informs_both_peers() {
-    let first = claim(Stake::Space, 5, 1, 21);
-    let second = claim(Stake::Nothing, 6, 2, 22);
+    let first = claim(NameStake::Space, 5, 1, 21);
+    let second = claim(NameStake::Nothing, 6, 2, 22);
     for (resident, newcomer) in [(first, second), (second, first)] {
         let mut third = third();
         assert!(added(&accept_peer(&mut third, 0, 1, resident)));
 
         let outputs = accept_peer(&mut third, 1, 2, newcomer);
-        let is_closed = outputs.iter().any(|output| matches!(output, Output::Close { conn: ConnId(2), reason } if reason.contains("names collision")));
+        let is_closed = outputs.iter().any(|output| matches!(output, MeshOutput::Close { conn: ConnId(2), reason } if reason.contains("names collision")));
         assert!(!added(&outputs) && is_closed, "{outputs:?}");
         let resident_stays = third.connection_to(PeerName::from_u64(SHARED).unwrap());
         assert_eq!(resident_stays, Some(ConnId(1)), "nobody is kicked out");
@@ -278,8 +283,8 @@ fn a_common_neighbour_informs_both_peers() {
 /// The holder of the name sends a heartbeat between two attempts of the newcomer.
 #[test]
 fn a_newcomer_yields_at_once_to_a_live_peer() {
-    let resident = claim(Stake::Nothing, 5, 1, 21);
-    let newcomer = claim(Stake::Space, 5, 2, 22);
+    let resident = claim(NameStake::Nothing, 5, 1, 21);
+    let newcomer = claim(NameStake::Space, 5, 2, 22);
     for sent_heartbeat in [false, true] {
         let mut third = third();
         accept_peer(&mut third, 0, 1, resident);
@@ -287,11 +292,11 @@ fn a_newcomer_yields_at_once_to_a_live_peer() {
 
         if sent_heartbeat {
             let conn = 1;
-            let message = Message::Heartbeat;
+            let message = MeshMessage::Heartbeat;
             third.handle(
                 seconds(2),
                 0,
-                Input::Received {
+                MeshInput::Received {
                     conn: ConnId(conn),
                     message,
                 },
@@ -307,10 +312,10 @@ fn a_newcomer_yields_at_once_to_a_live_peer() {
 
 #[test]
 fn unrelated_reports_are_ignored() {
-    let ours = claim(Stake::Nothing, 5, 1, 21);
+    let ours = claim(NameStake::Nothing, 5, 1, 21);
     let mut mesh = mesh(SHARED, ours);
     let holder = |name: u64, claim| {
-        Message::NameTaken(Box::new(NameHolder {
+        MeshMessage::NameTaken(Box::new(NameHolder {
             name: PeerName::from_u64(name).unwrap(),
             nickname: String::new(),
             address: None,
@@ -320,7 +325,7 @@ fn unrelated_reports_are_ignored() {
         }))
     };
 
-    let other = claim(Stake::Space, 1, 9, 22);
+    let other = claim(NameStake::Space, 1, 9, 22);
     for at in [0, 11, 22] {
         assert!(!gives_up(&deliver(
             &mut mesh,
@@ -338,8 +343,8 @@ fn unrelated_reports_are_ignored() {
 
 #[test]
 fn a_restart_is_not_a_collision() {
-    let before = claim(Stake::Space, 5, 1, 21);
-    let after = claim(Stake::Space, 5, 1, 22);
+    let before = claim(NameStake::Space, 5, 1, 21);
+    let after = claim(NameStake::Space, 5, 1, 22);
     let mut third = third();
     assert!(added(&accept_peer(&mut third, 0, 1, before)));
     assert!(added(&accept_peer(&mut third, 1, 2, after)), "restarted");
@@ -356,8 +361,8 @@ fn a_restart_is_not_a_collision() {
 #[test]
 fn connections_of_weave_net_are_replaced() {
     for (first, second) in [
-        (None, Some(claim(Stake::Space, 5, 1, 22))),
-        (Some(claim(Stake::Space, 5, 1, 21)), None),
+        (None, Some(claim(NameStake::Space, 5, 1, 22))),
+        (Some(claim(NameStake::Space, 5, 1, 21)), None),
     ] {
         let mut third = third();
         for (conn, uid, claim) in [(1, 21, first), (2, 22, second)] {
@@ -370,9 +375,9 @@ fn connections_of_weave_net_are_replaced() {
 
 #[test]
 fn the_number_of_remembered_collisions_is_limited() {
-    let mut ours = mesh(SHARED, claim(Stake::Chosen, 5, 1, 1));
+    let mut ours = mesh(SHARED, claim(NameStake::Chosen, 5, 1, 1));
     for uid in 2..200 {
-        accept_peer(&mut ours, uid, uid, claim(Stake::Nothing, 9, uid, uid));
+        accept_peer(&mut ours, uid, uid, claim(NameStake::Nothing, 9, uid, uid));
     }
     let seen: Vec<_> = ours.collisions(seconds(200)).collect();
     assert_eq!(seen.len(), MAX_COLLISIONS);

@@ -1,10 +1,12 @@
-//! Retry schedule for DNS lookups of direct peers (those named by the user) that have no address yet.
+//! Retry schedule for DNS lookups of direct peers (those named by the user) that have no address
+//! yet.
 
 use std::time::Duration;
 
 use weave_types::Now;
 
-/// First and longest interval between two lookups. Both are short, because a DNS query costs little.
+/// First and longest interval between two lookups. Both are short, because a DNS query costs
+/// little.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -62,7 +64,8 @@ impl PendingLookups {
         }
     }
 
-    /// Returns the names to look up now; each is answered by [`PendingLookups::failed`] or [`PendingLookups::remove`].
+    /// Returns the names to look up now; each is answered by [`PendingLookups::failed`] or
+    /// [`PendingLookups::remove`].
     pub(crate) fn due(&mut self, now: Now) -> Vec<String> {
         let mut due = Vec::new();
         for lookup in &mut self.0 {

@@ -1,8 +1,8 @@
 //! Choice of neighbours: all peers in a small cluster, a few in a large one (wire.md 5.5).
 //!
-//! A peer of a *partial mesh* dials random peers while it has fewer than [`MIN_NEIGHBOURS`], and otherwise only those whose
-//! traffic needs a connection. The result is a random graph, which has short paths and stays connected when many peers fail.
-//! `pruning` ends surplus connections.
+//! A peer of a *partial mesh* dials random peers while it has fewer than [`MIN_NEIGHBOURS`], and
+//! otherwise only those whose traffic needs a connection. The result is a random graph, which has
+//! short paths and stays connected when many peers fail. `pruning` ends surplus connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::core::{Mesh, Output};
+use super::core::{Mesh, MeshOutput};
 use super::peers::MAX_PEERS;
 use super::pruning::SETTLED_AFTER;
 use super::summary::PeerSummary;
@@ -25,7 +25,8 @@ pub const MIN_NEIGHBOURS: usize = 4;
 pub const MAX_NEIGHBOURS: usize = 8;
 /// Time between the first two samples. It doubles with each further one.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest time between samples of neighbours. A peer that can reach only a few others never stops looking.
+/// Longest time between samples of neighbours. A peer that can reach only a few others never stops
+/// looking.
 const LONGEST_NEIGHBOUR_INTERVAL: Duration = Duration::from_secs(300);
 /// Longest time between samples of absent peers.
 const LONGEST_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
@@ -34,7 +35,7 @@ const SAMPLE_LIFETIME: Duration = Duration::from_secs(20);
 
 /// A few of many possible targets, which are replaced at growing intervals.
 #[derive(Debug, Default)]
-struct Sample {
+struct DialSample {
     peers: BTreeSet<PeerName>,
     direct: BTreeSet<SocketAddr>,
     expires: Now,
@@ -43,7 +44,7 @@ struct Sample {
     draws: u32,
 }
 
-impl Sample {
+impl DialSample {
     /// Empties an expired sample. Returns whether the next one is to be drawn now.
     fn advance(&mut self, now: Now, longest: Duration) -> bool {
         let is_due = self.next_at.is_none_or(|at| at <= now);
@@ -77,16 +78,16 @@ impl Sample {
 
 /// State of the choice.
 #[derive(Debug, Default)]
-pub(super) struct Neighbours {
+pub(super) struct NeighbourSelection {
     /// Peers whose traffic needs a connection.
     pub(super) needed: BTreeSet<PeerName>,
     /// Peers of the topology that are dialled for lack of neighbours.
-    chosen: Sample,
+    chosen: DialSample,
     /// Remembered and direct peers that are dialled because the topology lacks them.
-    sought: Sample,
+    sought: DialSample,
 }
 
-impl Neighbours {
+impl NeighbourSelection {
     /// Time at which a sample changes.
     pub(super) fn next_deadline(&self) -> Option<Now> {
         let deadlines = [self.chosen.next_deadline(), self.sought.next_deadline()];
@@ -125,22 +126,24 @@ fn accepted(peer: &PeerSummary) -> usize {
 }
 
 impl Mesh {
-    /// Publishes the largest number of peers with which this one wants a full mesh. The highest limit in the cluster
-    /// applies, and a peer that publishes none, like Weave Net, keeps the mesh full. Must precede the first input.
+    /// Publishes the largest number of peers with which this one wants a full mesh. The highest
+    /// limit in the cluster applies, and a peer that publishes none, like Weave Net, keeps the mesh
+    /// full. Must precede the first input.
     pub fn set_full_mesh_limit(&mut self, limit: usize) {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         self.peers
             .change_own(|own| own.full_mesh_limit = Some(limit));
     }
 
-    /// Returns whether each peer connects to only a few others, and floods share one spanning tree. It depends on the
-    /// topology alone, and changes with [`Output::RoutesChanged`].
+    /// Returns whether each peer connects to only a few others, and floods share one spanning tree.
+    /// It depends on the topology alone, and changes with [`MeshOutput::RoutesChanged`].
     #[must_use]
     pub fn is_partial(&self) -> bool {
         self.routes.is_partial()
     }
 
-    /// Sets whether the traffic with a peer needs a connection, which a partial mesh then dials and keeps.
+    /// Sets whether the traffic with a peer needs a connection, which a partial mesh then dials and
+    /// keeps.
     pub fn set_needed(&mut self, now: Now, peer: PeerName, is_needed: bool) {
         let needed = &mut self.neighbours.needed;
         let has_changed = if is_needed {
@@ -158,7 +161,8 @@ impl Mesh {
     pub(super) fn choose_neighbours(&mut self, now: Now) {
         let count = self.connections.len();
 
-        // Many hosts join through the same entry host, which can release only those that have enough other neighbours. So look for one more while a connection to a direct peer is new.
+        // Many hosts join through the same entry host, which can release only those that have
+        // enough other neighbours. So look for one more while a connection to a direct peer is new.
         let has_entry = self.connections.values().any(|c| {
             now < c.added_at + SETTLED_AFTER
                 && c.dialled
@@ -168,7 +172,7 @@ impl Mesh {
         let lacking = (MIN_NEIGHBOURS + entries).saturating_sub(count);
         let lacking = lacking.min(self.targets.room(count));
         if lacking == 0 || !self.peers.is_partial() || !self.config.discovery {
-            self.neighbours.chosen = Sample::default();
+            self.neighbours.chosen = DialSample::default();
             return;
         }
 
@@ -187,7 +191,8 @@ impl Mesh {
                 .collect();
             candidates.shuffle(&mut self.rng);
 
-            // Most peers may be behind NAT, so every other sample is of those that are known to accept connections.
+            // Most peers may be behind NAT, so every other sample is of those that are known to
+            // accept connections.
             if self.neighbours.chosen.draws.is_multiple_of(2) {
                 candidates.sort_by_cached_key(|peer| Reverse(accepted(peer).min(MAX_NEIGHBOURS)));
             } else {
@@ -200,15 +205,17 @@ impl Mesh {
 
         // The first sample is left to TCP, which mostly succeeds.
         if self.neighbours.chosen.draws > 1 && self.neighbours.chosen.peers != earlier {
-            self.out.push(Output::WantedChanged);
+            self.out.push(MeshOutput::WantedChanged);
             self.udp.deadline = Some(now);
         }
     }
 
-    /// Returns the lost peers to dial, the latest loss first, and decides which direct peers are dialled.
+    /// Returns the lost peers to dial, the latest loss first, and decides which direct peers are
+    /// dialled.
     ///
-    /// In a large cluster these are the former neighbours and a sample. The sample is drawn from all remembered peers, and
-    /// loses those that are present: a single peer that restarts is then not dialled by the whole cluster.
+    /// In a large cluster these are the former neighbours and a sample. The sample is drawn from
+    /// all remembered peers, and loses those that are present: a single peer that restarts is then
+    /// not dialled by the whole cluster.
     pub(super) fn choose_absent(&mut self, now: Now) -> Vec<PeerName> {
         let is_present = |name: PeerName| self.peers.get(name).is_some();
         let mut lost: Vec<_> = self.address_book.absent(is_present).collect();
@@ -221,7 +228,7 @@ impl Mesh {
 
         let sought = &mut self.neighbours.sought;
         if !is_large || (lost.is_empty() && !has_many_direct) {
-            *sought = Sample::default();
+            *sought = DialSample::default();
         } else if sought.advance(now, LONGEST_SEARCH_INTERVAL) {
             sought.peers = self
                 .address_book

@@ -1,4 +1,5 @@
-//! Outgoing messages: fills the queues of the connections and encodes messages just before writing (wire.md 4.5).
+//! Outgoing messages: fills the queues of the connections and encodes messages just before writing
+//! (wire.md 4.5).
 
 use std::collections::BTreeSet;
 
@@ -6,15 +7,16 @@ use weave_types::name::PeerName;
 
 use super::ConnId;
 use super::channel::{Channel, Channels};
-use super::core::{Call, Mesh, Output};
-use super::message::{Envelope, MAX_BODY, Message};
-use super::queue::{Item, Key, Next, Slot};
-use super::reconcile::wire::Packet;
+use super::core::{Mesh, MeshCall, MeshOutput};
+use super::message::{GossipEnvelope, MAX_BODY, MeshMessage};
+use super::queue::{Key, NextMessage, QueueItem, QueueSlot};
+use super::reconcile::wire::ReconcilePacket;
 use super::summary::{PeerSummary, encode_topology};
 
 /// Size of the tag that encryption adds to a message, in bytes.
 const AUTH_TAG_SIZE: usize = 16;
-/// Maximum size of one topology message, in bytes, so that a large mesh never exceeds the frame limit (wire.md 12.3).
+/// Maximum size of one topology message, in bytes, so that a large mesh never exceeds the frame
+/// limit (wire.md 12.3).
 const TOPOLOGY_CHUNK: usize = 4 << 20;
 
 impl Mesh {
@@ -29,7 +31,8 @@ impl Mesh {
         fits
     }
 
-    /// Queues a message in order. An oversized message is dropped; a full queue closes the connection.
+    /// Queues a message in order. An oversized message is dropped; a full queue closes the
+    /// connection.
     pub(super) fn send(&mut self, conn: ConnId, body: Vec<u8>) {
         if !self.fits_frame(conn, &body) {
             return;
@@ -45,20 +48,26 @@ impl Mesh {
     }
 
     /// Puts an item into a slot of a connection's queue, converted for neighbours that reconcile.
-    pub(super) fn put(&mut self, call: &mut Call<'_>, conn: ConnId, mut key: Key, mut item: Item) {
+    pub(super) fn put(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        conn: ConnId,
+        mut key: Key,
+        mut item: QueueItem,
+    ) {
         if self.connections.get(conn).is_some_and(|c| c.reconciles) {
             item = self.translate(call, &key.0, key.1, item);
         }
 
         match item {
-            Item::PendingMessages(work) if work.is_empty() => return,
-            Item::PendingMessages(_) => key.1 = Slot::Reconcile,
-            Item::Changes(data, _) => item = Item::Data(data),
+            QueueItem::PendingMessages(work) if work.is_empty() => return,
+            QueueItem::PendingMessages(_) => key.1 = QueueSlot::Reconcile,
+            QueueItem::Changes(data, _) => item = QueueItem::Data(data),
             _ => {}
         }
 
         let channel = match item {
-            Item::Data(_) => call.channels.get(&key.0),
+            QueueItem::Data(_) => call.channels.get(&key.0),
             _ => None,
         };
         self.put_item(conn, key, item, channel);
@@ -69,7 +78,7 @@ impl Mesh {
         &mut self,
         conn: ConnId,
         key: Key,
-        item: Item,
+        item: QueueItem,
         channel: Option<&mut dyn Channel>,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else {
@@ -88,12 +97,13 @@ impl Mesh {
             && !connection.queue.is_empty()
             && !std::mem::replace(&mut connection.queue.announced, true)
         {
-            self.out.push(Output::Ready { conn });
+            self.out.push(MeshOutput::Ready { conn });
         }
     }
 
-    /// Returns the next message body to write on a connection (tag first, not encrypted); slots are encoded now.
-    /// `None` means that nothing is pending until the next [`Output::Ready`]. `unix_now` is in seconds.
+    /// Returns the next message body to write on a connection (tag first, not encrypted); slots are
+    /// encoded now. `None` means that nothing is pending until the next [`MeshOutput::Ready`].
+    /// `unix_now` is in seconds.
     pub fn poll_send(
         &mut self,
         conn: ConnId,
@@ -108,16 +118,16 @@ impl Mesh {
             };
 
             let body = match next {
-                Next::Heartbeat if connection.reconciles => {
-                    let heartbeat = Message::Checksum {
+                NextMessage::Heartbeat if connection.reconciles => {
+                    let heartbeat = MeshMessage::Checksum {
                         clock: unix_now,
                         checksum: self.checksum,
                     };
                     Some(heartbeat.encode())
                 }
-                Next::Heartbeat => Some(Message::Heartbeat.encode()),
-                Next::Body(body) => Some(body),
-                Next::Slot(key, item) => self.encode(conn, unix_now, channels, key, item),
+                NextMessage::Heartbeat => Some(MeshMessage::Heartbeat.encode()),
+                NextMessage::Body(body) => Some(body),
+                NextMessage::Slot(key, item) => self.encode(conn, unix_now, channels, key, item),
             };
 
             if let Some(body) = body.filter(|body| self.fits_frame(conn, body)) {
@@ -126,7 +136,8 @@ impl Mesh {
         }
     }
 
-    /// Discards encoded but unsent messages with local state of this channel, after that state was rolled back.
+    /// Discards encoded but unsent messages with local state of this channel, after that state was
+    /// rolled back.
     pub fn discard_unsent(&mut self, channel: &str) {
         let us = self.config.name;
         for (_, connection) in self.connections.iter_mut() {
@@ -142,15 +153,15 @@ impl Mesh {
         unix_now: i64,
         channels: &mut dyn Channels,
         key: Key,
-        item: Item,
+        item: QueueItem,
     ) -> Option<Vec<u8>> {
         let payload = match item {
-            Item::AllPeers => {
+            QueueItem::AllPeers => {
                 let all = self.peers.iter().map(|p| p.name).collect();
                 self.encode_peers(conn, &key, all)?
             }
-            Item::Peers(names) => self.encode_peers(conn, &key, names)?,
-            Item::Data(data) => {
+            QueueItem::Peers(names) => self.encode_peers(conn, &key, names)?,
+            QueueItem::Data(data) => {
                 let channel = channels.get(&key.0)?;
                 let neighbour = self.neighbour(conn)?;
                 if !channel.wants_gossip(neighbour) {
@@ -158,23 +169,23 @@ impl Mesh {
                 }
                 channel.encode_for(neighbour, unix_now, &data)
             }
-            Item::Relayed(list) => list.into_iter().next()?.to_vec(),
-            Item::PendingMessages(work) => {
+            QueueItem::Relayed(list) => list.into_iter().next()?.to_vec(),
+            QueueItem::PendingMessages(work) => {
                 return self.encode_reconcile(conn, unix_now, channels, &key.0, work);
             }
-            Item::Changes(..) => return None,
+            QueueItem::Changes(..) => return None,
         };
 
         let channel = key.0.to_string();
         let slot = key.1;
         self.statistics.traffic.full(&channel, payload.len());
         let (kind, source): (fn(_) -> _, _) = match slot {
-            Slot::Reconcile => return None,
-            Slot::Gossip => (Message::Gossip, self.config.name),
-            Slot::Broadcast(origin) => (Message::Broadcast, origin),
+            QueueSlot::Reconcile => return None,
+            QueueSlot::Gossip => (MeshMessage::Gossip, self.config.name),
+            QueueSlot::Broadcast(origin) => (MeshMessage::Broadcast, origin),
         };
 
-        let envelope = Envelope {
+        let envelope = GossipEnvelope {
             channel,
             source,
             payload,
@@ -206,26 +217,28 @@ impl Mesh {
             && let Some(connection) = self.connections.get_mut(conn)
         {
             // The slot was emptied just now, so the queue has room.
-            let _ = connection.queue.put(key.clone(), Item::Peers(names), None);
+            let _ = connection
+                .queue
+                .put(key.clone(), QueueItem::Peers(names), None);
         }
 
         payload
     }
 }
 
-/// Returns whether a message may carry this peer's own state of a channel. This applies to all messages of the channel,
-/// except unicasts relayed for another peer.
+/// Returns whether a message may carry this peer's own state of a channel. This applies to all
+/// messages of the channel, except unicasts relayed for another peer.
 #[must_use]
 pub fn has_local_state(body: &[u8], us: PeerName, channel: &str) -> bool {
-    match Message::decode(body) {
-        Ok(Some(Message::Gossip(envelope) | Message::Broadcast(envelope))) => {
+    match MeshMessage::decode(body) {
+        Ok(Some(MeshMessage::Gossip(envelope) | MeshMessage::Broadcast(envelope))) => {
             envelope.channel == channel
         }
-        Ok(Some(Message::Unicast { envelope, .. })) => {
+        Ok(Some(MeshMessage::Unicast { envelope, .. })) => {
             envelope.channel == channel && envelope.source == us
         }
-        Ok(Some(Message::Reconcile(bytes))) => {
-            Packet::decode(&bytes).is_ok_and(|packet| packet.channel == channel)
+        Ok(Some(MeshMessage::Reconcile(bytes))) => {
+            ReconcilePacket::decode(&bytes).is_ok_and(|packet| packet.channel == channel)
         }
         _ => false,
     }

@@ -1,6 +1,8 @@
 //! Topology table: all known peers with their connections (wire.md 4.2).
 //!
-//! `Peers` holds one record for each peer, including the local one. It merges received records within fixed limits, keeps the short-ID table and the checksum up to date, and removes peers that have become unreachable.
+//! `TopologyTable` holds one record for each peer, including the local one. It merges received
+//! records within fixed limits, keeps the short-ID table and the checksum up to date, and removes
+//! peers that have become unreachable.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,16 +11,17 @@ use std::sync::Arc;
 use weave_types::name::PeerName;
 
 use super::reconcile::Checksum;
-use super::reconcile::history::History;
+use super::reconcile::history::RecordHistory;
 use super::reconcile::topology::{record_version, signed_bytes};
-use super::short_ids::{Effect, ShortIds};
-use super::signing::{Keys, Subject};
+use super::short_ids::{ClaimEffect, ShortIds};
+use super::signing::{MemberKeys, SignedSubject};
 use super::summary::{ConnectionSummary, PeerSummary};
 use super::{records, serial};
 
 /// Maximum number of peers, including this one: there are no more short IDs than this.
 pub(crate) const MAX_PEERS: usize = 4096;
-/// Entries reserved for peers that connect directly: records learnt from other peers cannot fill the table.
+/// Entries reserved for peers that connect directly: records learnt from other peers cannot fill
+/// the table.
 const RESERVED: usize = 256;
 /// Maximum number of connections of all peers together: a full mesh of 1000 peers has fewer.
 pub(crate) const MAX_LINKS: usize = 1 << 20;
@@ -29,15 +32,15 @@ pub(crate) const MAX_ADDRESS: usize = 64;
 
 /// Result of applying a topology update.
 #[derive(Debug, Default)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedTopology {
     /// Peers whose records were new or newer: to be passed on.
     pub(crate) changed: BTreeSet<PeerName>,
     /// All peers of the update that are in the table now.
     pub(crate) mentioned: BTreeSet<PeerName>,
     /// Changes of the short-ID table.
-    pub(crate) short_ids: Vec<Effect>,
-    /// Version and UID of a record in this peer's name that this peer has not made: from an earlier process
-    /// (wire.md 4.2.5), from a clone, or forged.
+    pub(crate) short_ids: Vec<ClaimEffect>,
+    /// Version and UID of a record in this peer's name that this peer has not made: from an earlier
+    /// process (wire.md 4.2.5), from a clone, or forged.
     pub(crate) foreign_record: Option<(u64, u64)>,
     /// Number of entries refused because a limit was reached.
     pub(crate) refused: usize,
@@ -45,14 +48,14 @@ pub(crate) struct Applied {
 
 /// Sums over all records, kept current so that nobody has to read the whole table.
 #[derive(Debug, Default)]
-struct Totals {
+struct TopologyTotals {
     links: usize,
     checksum: Checksum,
     /// Number of published records with each full mesh limit.
     limits: BTreeMap<u32, usize>,
 }
 
-impl Totals {
+impl TopologyTotals {
     fn add(&mut self, peer: &PeerSummary) {
         self.links += peer.connections.len();
         if let Some(version) = record_version(peer) {
@@ -77,21 +80,22 @@ impl Totals {
 
 /// Topology table. One entry is the local peer's own.
 #[derive(Debug)]
-pub(crate) struct Peers {
+pub(crate) struct TopologyTable {
     own: PeerName,
     table: BTreeMap<PeerName, PeerSummary>,
-    totals: Totals,
+    totals: TopologyTotals,
     short_ids: ShortIds,
-    history: BTreeMap<PeerName, History>,
+    history: BTreeMap<PeerName, RecordHistory>,
     /// Peers that get no entry, in a cluster without host keys.
     pub(crate) excluded: BTreeSet<PeerName>,
-    /// Host keys, which sign the local record. Once they are locked, only members get an entry, and only with their signature.
-    keys: Option<Arc<dyn Keys>>,
+    /// Host keys, which sign the local record. Once they are locked, only members get an entry, and
+    /// only with their signature.
+    keys: Option<Arc<dyn MemberKeys>>,
     /// Whether a record was refused for its signature since the keys last changed.
     has_refused: bool,
 }
 
-impl Peers {
+impl TopologyTable {
     /// Creates a table that contains only this peer.
     #[must_use]
     pub(crate) fn new(own: PeerSummary) -> Self {
@@ -101,12 +105,12 @@ impl Peers {
             short_ids.claim(id, own.name);
         }
 
-        let mut totals = Totals::default();
+        let mut totals = TopologyTotals::default();
         totals.add(&own);
 
         Self {
             own: own.name,
-            history: BTreeMap::from([(own.name, History::new(&own))]),
+            history: BTreeMap::from([(own.name, RecordHistory::new(&own))]),
             table: BTreeMap::from([(own.name, own)]),
             totals,
             short_ids,
@@ -117,17 +121,18 @@ impl Peers {
     }
 
     /// Returns the host keys.
-    pub(crate) fn keys(&self) -> Option<&dyn Keys> {
+    pub(crate) fn keys(&self) -> Option<&dyn MemberKeys> {
         self.keys.as_deref()
     }
 
     /// Returns whether only signed records count.
     pub(crate) fn is_locked(&self) -> bool {
-        self.keys().is_some_and(Keys::is_locked)
+        self.keys().is_some_and(MemberKeys::is_locked)
     }
 
-    /// Replaces the host keys. Returns whether neighbours may have records that were refused, and count now.
-    pub(crate) fn set_keys(&mut self, keys: Arc<dyn Keys>) -> bool {
+    /// Replaces the host keys. Returns whether neighbours may have records that were refused, and
+    /// count now.
+    pub(crate) fn set_keys(&mut self, keys: Arc<dyn MemberKeys>) -> bool {
         self.short_ids.prefers_derived = keys.is_locked();
         self.keys = Some(keys);
         std::mem::take(&mut self.has_refused)
@@ -150,7 +155,7 @@ impl Peers {
         let signature = summary.signature.as_ref();
         keys.accepts(
             summary.name,
-            Subject::Topology,
+            SignedSubject::Topology,
             &signed_bytes(summary),
             signature,
         )
@@ -164,7 +169,7 @@ impl Peers {
 
     /// Returns the latest changes of a peer's record.
     #[must_use]
-    pub(crate) fn history(&self, name: PeerName) -> Option<&History> {
+    pub(crate) fn history(&self, name: PeerName) -> Option<&RecordHistory> {
         self.history.get(&name)
     }
 
@@ -227,7 +232,7 @@ impl Peers {
     }
 
     /// Records that a connection with this peer has begun or ended.
-    pub(crate) fn set_neighbour(&mut self, name: PeerName, is_neighbour: bool) -> Effect {
+    pub(crate) fn set_neighbour(&mut self, name: PeerName, is_neighbour: bool) -> ClaimEffect {
         let id = self.get(name).and_then(|peer| peer.short_id);
         self.short_ids.set_near(name, is_neighbour, id)
     }
@@ -241,7 +246,7 @@ impl Peers {
             own.version = own.version.wrapping_add(1);
 
             let keys = self.keys.as_ref();
-            own.signature = keys.map(|keys| keys.sign(Subject::Topology, &signed_bytes(own)));
+            own.signature = keys.map(|keys| keys.sign(SignedSubject::Topology, &signed_bytes(own)));
 
             self.totals.remove(&before);
             self.totals.add(own);
@@ -261,7 +266,7 @@ impl Peers {
     }
 
     /// Adds a peer that has connected; has no effect if the peer is known.
-    pub(crate) fn add_connected(&mut self, mut peer: PeerSummary) -> Option<Effect> {
+    pub(crate) fn add_connected(&mut self, mut peer: PeerSummary) -> Option<ClaimEffect> {
         if self.is_full() || self.table.contains_key(&peer.name) {
             return None;
         }
@@ -281,8 +286,8 @@ impl Peers {
     }
 
     /// Applies an update according to wire.md 4.2.3.
-    pub(crate) fn apply(&mut self, mut update: Vec<PeerSummary>) -> Applied {
-        let mut applied = Applied::default();
+    pub(crate) fn apply(&mut self, mut update: Vec<PeerSummary>) -> AppliedTopology {
+        let mut applied = AppliedTopology::default();
         let received = update.len();
         update.retain(|summary| self.is_genuine(summary));
         applied.refused = received - update.len();
@@ -328,7 +333,7 @@ impl Peers {
         applied
     }
 
-    fn replace(&mut self, mut summary: PeerSummary, applied: &mut Applied) {
+    fn replace(&mut self, mut summary: PeerSummary, applied: &mut AppliedTopology) {
         let name = summary.name;
         let old = self.get(name);
         let (old_id, old_links) = old.map_or((None, 0), |p| (p.short_id, p.connections.len()));
@@ -339,7 +344,8 @@ impl Peers {
         if old_id != summary.short_id {
             let released = old_id.map(|id| self.short_ids.release(id, name));
             let claimed = summary.short_id.map(|id| self.short_ids.claim(id, name));
-            // A newcomer's ID matters only once it has a route. A large mesh would otherwise compute its tables twice.
+            // A newcomer's ID matters only once it has a route. A large mesh would otherwise
+            // compute its tables twice.
             let claimed = claimed.filter(|claimed| {
                 let can_wait = self.is_partial() && old_id.is_none() && claimed.displaced.is_none();
                 !can_wait
@@ -357,21 +363,22 @@ impl Peers {
         let history = self.history.entry(name);
         match self.table.get(&name) {
             Some(old) => history.or_default().record_change(old, &summary),
-            None => *history.or_default() = History::new(&summary),
+            None => *history.or_default() = RecordHistory::new(&summary),
         }
         if let Some(old) = self.table.insert(name, summary) {
             self.totals.remove(&old);
         }
     }
 
-    /// Returns the connections that can be stored, sorted. Unknown remote ends are added as placeholders: records that
-    /// contain only a name. `freed` is the number of connections in the record being replaced.
+    /// Returns the connections that can be stored, sorted. Unknown remote ends are added as
+    /// placeholders: records that contain only a name. `freed` is the number of connections in the
+    /// record being replaced.
     fn admit_links(
         &mut self,
         from: PeerName,
         mut links: Vec<ConnectionSummary>,
         freed: usize,
-        applied: &mut Applied,
+        applied: &mut AppliedTopology,
     ) -> Vec<ConnectionSummary> {
         let given = links.len();
         links.sort_by_key(|l| l.name);
@@ -399,12 +406,12 @@ impl Peers {
         kept
     }
 
-    /// Removes every peer that no chain of recorded connections reaches, starting from this peer and from
-    /// `connecting` (wire.md 4.2.6).
+    /// Removes every peer that no chain of recorded connections reaches, starting from this peer
+    /// and from `connecting` (wire.md 4.2.6).
     pub(crate) fn collect_garbage(
         &mut self,
         connecting: Option<PeerName>,
-    ) -> (Vec<PeerSummary>, Vec<Effect>) {
+    ) -> (Vec<PeerSummary>, Vec<ClaimEffect>) {
         let mut worklist: Vec<_> = connecting
             .filter(|name| self.table.contains_key(name))
             .into_iter()
@@ -498,13 +505,13 @@ mod tests {
         }
     }
 
-    fn changed(applied: &Applied) -> Vec<u64> {
+    fn changed(applied: &AppliedTopology) -> Vec<u64> {
         applied.changed.iter().map(|n| n.as_u64()).collect()
     }
 
     #[test]
     fn only_newer_records_are_accepted() {
-        let mut peers = Peers::new(summary(1, 11, 5, Some(1), &[]));
+        let mut peers = TopologyTable::new(summary(1, 11, 5, Some(1), &[]));
         let applied = peers.apply(vec![summary(2, 22, 3, None, &[1, 3])]);
         assert_eq!(changed(&applied), [2]);
         assert_eq!(
@@ -542,7 +549,7 @@ mod tests {
 
     #[test]
     fn foreign_records_in_the_local_name_are_reported() {
-        let mut peers = Peers::new(summary(1, 11, 5, None, &[]));
+        let mut peers = TopologyTable::new(summary(1, 11, 5, None, &[]));
         assert_eq!(
             peers
                 .apply(vec![summary(1, 11, 5, None, &[])])
@@ -575,7 +582,7 @@ mod tests {
 
     #[test]
     fn unreachable_peers_are_removed() {
-        let mut peers = Peers::new(summary(1, 11, 0, None, &[2]));
+        let mut peers = TopologyTable::new(summary(1, 11, 0, None, &[2]));
         peers.add_connected(summary(2, 22, 0, None, &[]));
         peers.apply(vec![
             summary(2, 22, 1, None, &[3]),
@@ -595,7 +602,7 @@ mod tests {
 
     #[test]
     fn the_table_is_limited() {
-        let mut peers = Peers::new(summary(1, 11, 0, None, &[]));
+        let mut peers = TopologyTable::new(summary(1, 11, 0, None, &[]));
         let mut long = summary(2, 1, 1, None, &[2, 3, 3]);
         long.nickname = "é".repeat(1000);
         for link in &mut long.connections {

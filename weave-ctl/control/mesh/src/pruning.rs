@@ -1,11 +1,13 @@
 //! Release of the surplus connections of a partial mesh (wire.md 5.5).
 //!
-//! A peer with too many neighbours *releases* connections, and the other end closes those that it can spare too.
+//! A peer with too many neighbours *releases* connections, and the other end closes those that it
+//! can spare too.
 //!
 //! # Invariants
-//! - Pruning never divides the mesh, however many peers prune at once. Peers are ranked by their number of connections. A peer
-//!   releases only neighbours of lower rank, and keeps one in each part of the mesh that those of lower rank form among
-//!   themselves. So no two peers rely on each other's connections.
+//! - Pruning never divides the mesh, however many peers prune at once. Peers are ranked by their
+//!   number of connections. A peer releases only neighbours of lower rank, and keeps one in each
+//!   part of the mesh that those of lower rank form among themselves. So no two peers rely on each
+//!   other's connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,9 +19,9 @@ use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
 use super::ConnId;
-use super::connection_table::Connection;
-use super::core::{Call, Mesh, Output};
-use super::message::Message;
+use super::connection_table::MeshConnection;
+use super::core::{Mesh, MeshCall, MeshOutput};
+use super::message::MeshMessage;
 use super::neighbours::{MAX_NEIGHBOURS, MIN_NEIGHBOURS};
 use super::summary::PeerSummary;
 
@@ -34,7 +36,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(10);
 /// Reason given for closing a released connection.
 pub const NOT_NEEDED: &str = "neither host needs the connection";
 
-impl Connection {
+impl MeshConnection {
     fn is_settled(&self, now: Now) -> bool {
         self.added_at + SETTLED_AFTER <= now
     }
@@ -46,7 +48,8 @@ impl Connection {
 }
 
 impl Mesh {
-    /// Returns whether the cluster is so far beyond the limit that a few peers leaving do not bring the full mesh back.
+    /// Returns whether the cluster is so far beyond the limit that a few peers leaving do not bring
+    /// the full mesh back.
     fn may_prune(&self) -> bool {
         let limit = self.peers.full_mesh_limit();
         self.config.discovery && self.peers.len() > limit.saturating_add(limit / 4)
@@ -63,7 +66,7 @@ impl Mesh {
     }
 
     /// Returns the working connections that serve only gossip, as far as this end knows.
-    fn spare_connections(&self, now: Now) -> impl Iterator<Item = (ConnId, &Connection)> {
+    fn spare_connections(&self, now: Now) -> impl Iterator<Item = (ConnId, &MeshConnection)> {
         self.connections.iter().filter(move |(_, c)| {
             let is_kept = c.released_at.is_some_and(|at| now < at + KEPT_FOR);
             c.established && !is_kept && !self.neighbours.needed.contains(&c.remote)
@@ -98,7 +101,8 @@ impl Mesh {
             return;
         }
 
-        // Connections that came with traffic must not displace those on which the tree of floods rests.
+        // Connections that came with traffic must not displace those on which the tree of floods
+        // rests.
         let lasting = spare.iter().filter(|(_, name)| !self.is_on_demand(*name));
         if lasting.count() <= MAX_NEIGHBOURS {
             spare.retain(|(_, name)| self.is_on_demand(*name));
@@ -113,7 +117,8 @@ impl Mesh {
         }
 
         spare.shuffle(&mut self.rng);
-        // Release connections of the flooding tree last, because floods are lost until all peers know the new tree.
+        // Release connections of the flooding tree last, because floods are lost until all peers
+        // know the new tree.
         spare.sort_by_key(|(_, name)| {
             (
                 self.routes.is_in_shared_tree(*name),
@@ -121,7 +126,8 @@ impl Mesh {
             )
         });
 
-        // Rank this peer by its settled connections only. Every other peer counts at least as many for it, so two peers never both rely on each other.
+        // Rank this peer by its settled connections only. Every other peer counts at least as many
+        // for it, so two peers never both rely on each other.
         let settled = self.connections.values().filter(|c| c.is_settled(now));
         let rank = (settled.count(), self.config.name);
         let parts = self.parts_among(|peer| (peer.connections.len(), peer.name) < rank);
@@ -148,12 +154,12 @@ impl Mesh {
 
         for (conn, _) in spare.into_iter().take(surplus) {
             self.mark_released(now, conn);
-            self.send(conn, Message::Release.encode());
+            self.send(conn, MeshMessage::Release.encode());
         }
     }
 
-    /// Divides the neighbours that pass a filter into parts, which are connected through other peers that pass it. Returns
-    /// the part of each, by the name of one of its members.
+    /// Divides the neighbours that pass a filter into parts, which are connected through other
+    /// peers that pass it. Returns the part of each, by the name of one of its members.
     pub(super) fn parts_among(
         &self,
         passes: impl Fn(&PeerSummary) -> bool,
@@ -194,8 +200,9 @@ impl Mesh {
         }
     }
 
-    /// Closes a connection that the other end has released, unless this end needs it or has too few others.
-    pub(super) fn on_release(&mut self, call: &mut Call<'_>, conn: ConnId) {
+    /// Closes a connection that the other end has released, unless this end needs it or has too few
+    /// others.
+    pub(super) fn on_release(&mut self, call: &mut MeshCall<'_>, conn: ConnId) {
         let spare: Vec<_> = self
             .spare_connections(call.now)
             .map(|(conn, _)| conn)
@@ -203,7 +210,7 @@ impl Mesh {
         if self.may_prune() && spare.contains(&conn) && spare.len() > MIN_NEIGHBOURS {
             self.mark_released(call.now, conn);
             let reason = NOT_NEEDED.to_owned();
-            self.out.push(Output::Close { conn, reason });
+            self.out.push(MeshOutput::Close { conn, reason });
             self.remove_connection(call, conn, ConnectionError::other(NOT_NEEDED));
         }
     }

@@ -26,7 +26,7 @@ pub(crate) const MAX_RELAYED_BYTES: usize = MAX_BODY + (6 << 20);
 #[error(
     "remote does not keep up: {messages} messages with {bytes} bytes and {slots} gossip slots are waiting"
 )]
-pub(crate) struct Overflow {
+pub(crate) struct QueueOverflow {
     /// Number of queued messages.
     pub(crate) messages: usize,
     /// Size of the queued messages, in bytes.
@@ -35,10 +35,10 @@ pub(crate) struct Overflow {
     pub(crate) slots: usize,
 }
 
-/// Place in the queue for one kind of pending gossip of a channel. New data merges with the content of its slot, so a
-/// slow connection does not accumulate outdated messages.
+/// Place in the queue for one kind of pending gossip of a channel. New data merges with the content
+/// of its slot, so a slow connection does not accumulate outdated messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Slot {
+pub(crate) enum QueueSlot {
     Gossip,
     /// Broadcasts of this originator (tag 6).
     Broadcast(PeerName),
@@ -47,11 +47,11 @@ pub(crate) enum Slot {
 }
 
 /// Channel name and slot.
-pub(crate) type Key = (Arc<str>, Slot);
+pub(crate) type Key = (Arc<str>, QueueSlot);
 
 /// Content of a slot.
 #[derive(Clone)]
-pub(crate) enum Item {
+pub(crate) enum QueueItem {
     /// Topology records of these peers, as they are at the time of sending.
     Peers(BTreeSet<PeerName>),
     /// Topology records of all peers.
@@ -66,29 +66,29 @@ pub(crate) enum Item {
     Relayed(VecDeque<Arc<[u8]>>),
 }
 
-impl Item {
+impl QueueItem {
     /// Merges two items. `channel` is the channel that `Data` belongs to.
     #[must_use]
-    pub(crate) fn merge(self, new: Item, channel: Option<&mut dyn Channel>) -> Item {
+    pub(crate) fn merge(self, new: QueueItem, channel: Option<&mut dyn Channel>) -> QueueItem {
         match (self, new, channel) {
-            (Item::Peers(mut old), Item::Peers(new), _) => {
+            (QueueItem::Peers(mut old), QueueItem::Peers(new), _) => {
                 old.extend(new);
-                Item::Peers(old)
+                QueueItem::Peers(old)
             }
-            (Item::AllPeers, _, _) => Item::AllPeers,
-            (Item::Relayed(mut old), Item::Relayed(new), _) => {
+            (QueueItem::AllPeers, _, _) => QueueItem::AllPeers,
+            (QueueItem::Relayed(mut old), QueueItem::Relayed(new), _) => {
                 old.extend(new);
-                Item::Relayed(old)
+                QueueItem::Relayed(old)
             }
-            (Item::Data(old), Item::Data(new), Some(channel)) => {
-                Item::Data(channel.merge(old, new))
+            (QueueItem::Data(old), QueueItem::Data(new), Some(channel)) => {
+                QueueItem::Data(channel.merge(old, new))
             }
-            (Item::Changes(old, mut keys), Item::Changes(new, more), Some(channel)) => {
+            (QueueItem::Changes(old, mut keys), QueueItem::Changes(new, more), Some(channel)) => {
                 keys.extend(more);
-                Item::Changes(channel.merge(old, new), keys)
+                QueueItem::Changes(channel.merge(old, new), keys)
             }
-            (Item::PendingMessages(old), Item::PendingMessages(new), _) => {
-                Item::PendingMessages(old.merge(new))
+            (QueueItem::PendingMessages(old), QueueItem::PendingMessages(new), _) => {
+                QueueItem::PendingMessages(old.merge(new))
             }
             (_, new, _) => new,
         }
@@ -98,27 +98,27 @@ impl Item {
     #[must_use]
     pub(crate) fn relayed(&self) -> (usize, usize) {
         match self {
-            Item::Relayed(list) => (list.len(), list.iter().map(|p| p.len()).sum()),
+            QueueItem::Relayed(list) => (list.len(), list.iter().map(|p| p.len()).sum()),
             _ => (0, 0),
         }
     }
 }
 
 /// Next message to send.
-pub(crate) enum Next {
+pub(crate) enum NextMessage {
     Body(Vec<u8>),
     Heartbeat,
     /// Content of a slot, to be encoded now.
-    Slot(Key, Item),
+    Slot(Key, QueueItem),
 }
 
 /// Send queue of one connection.
 #[derive(Default)]
-pub(crate) struct Queue {
+pub(crate) struct SendQueue {
     messages: VecDeque<Vec<u8>>,
     bytes: usize,
     heartbeat: bool,
-    slots: BTreeMap<Key, Item>,
+    slots: BTreeMap<Key, QueueItem>,
     relayed: (usize, usize),
     /// Slot that was served last: the slots after it come next.
     served: Option<Key>,
@@ -127,14 +127,14 @@ pub(crate) struct Queue {
     pub(crate) announced: bool,
 }
 
-impl Queue {
+impl SendQueue {
     /// Queues a heartbeat; several pending ones count as one.
     pub(crate) fn push_heartbeat(&mut self) {
         self.heartbeat = true;
     }
 
     /// Queues a message that keeps its order.
-    pub(crate) fn push(&mut self, body: Vec<u8>) -> Result<(), Overflow> {
+    pub(crate) fn push(&mut self, body: Vec<u8>) -> Result<(), QueueOverflow> {
         if self.messages.len() >= MAX_MESSAGES || self.bytes + body.len() > MAX_BYTES {
             return Err(self.overflow());
         }
@@ -150,8 +150,8 @@ impl Queue {
         self.bytes = self.messages.iter().map(Vec::len).sum();
     }
 
-    /// Returns whether a relayed message of this size fits. Relayed messages may use half of the queue, so
-    /// that they cannot close the connection.
+    /// Returns whether a relayed message of this size fits. Relayed messages may use half of the
+    /// queue, so that they cannot close the connection.
     #[must_use]
     pub(crate) fn has_room_to_relay(&self, bytes: usize) -> bool {
         self.messages.len() < MAX_MESSAGES / 2
@@ -162,9 +162,9 @@ impl Queue {
     pub(crate) fn put(
         &mut self,
         key: Key,
-        item: Item,
+        item: QueueItem,
         channel: Option<&mut dyn Channel>,
-    ) -> Result<bool, Overflow> {
+    ) -> Result<bool, QueueOverflow> {
         let (payloads, bytes) = item.relayed();
         let relays = payloads > 0;
         if relays
@@ -191,17 +191,18 @@ impl Queue {
         Ok(true)
     }
 
-    /// Takes the next message. A heartbeat comes first; otherwise messages and slots alternate, and slots take turns.
-    pub(crate) fn pop(&mut self) -> Option<Next> {
+    /// Takes the next message. A heartbeat comes first; otherwise messages and slots alternate, and
+    /// slots take turns.
+    pub(crate) fn pop(&mut self) -> Option<NextMessage> {
         if std::mem::take(&mut self.heartbeat) {
-            return Some(Next::Heartbeat);
+            return Some(NextMessage::Heartbeat);
         }
 
         if !self.messages.is_empty() && (self.slots.is_empty() || !self.slots_next) {
             let body = self.messages.pop_front()?;
             self.bytes -= body.len();
             self.slots_next = true;
-            return Some(Next::Body(body));
+            return Some(NextMessage::Body(body));
         }
 
         self.slots_next = false;
@@ -213,18 +214,18 @@ impl Queue {
         let key = turns.next()?.0.clone();
         let mut item = self.slots.remove(&key)?;
 
-        if let Item::Relayed(list) = &mut item
+        if let QueueItem::Relayed(list) = &mut item
             && let Some(payload) = list.pop_front()
         {
             self.relayed = (self.relayed.0 - 1, self.relayed.1 - payload.len());
             if !list.is_empty() {
                 self.slots.insert(key.clone(), item);
             }
-            item = Item::Relayed(VecDeque::from([payload]));
+            item = QueueItem::Relayed(VecDeque::from([payload]));
         }
 
         self.served = Some(key.clone());
-        Some(Next::Slot(key, item))
+        Some(NextMessage::Slot(key, item))
     }
 
     /// Returns whether nothing is queued.
@@ -235,8 +236,8 @@ impl Queue {
 
     /// Current numbers of messages, bytes and slots.
     #[must_use]
-    pub(crate) fn overflow(&self) -> Overflow {
-        Overflow {
+    pub(crate) fn overflow(&self) -> QueueOverflow {
+        QueueOverflow {
             messages: self.messages.len(),
             bytes: self.bytes,
             slots: self.slots.len(),
@@ -249,7 +250,7 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn key(channel: &str, slot: Slot) -> Key {
+    fn key(channel: &str, slot: QueueSlot) -> Key {
         (channel.into(), slot)
     }
 
@@ -259,39 +260,49 @@ mod tests {
             .collect()
     }
 
-    fn drain(queue: &mut Queue) -> Vec<String> {
+    fn drain(queue: &mut SendQueue) -> Vec<String> {
         std::iter::from_fn(|| queue.pop())
             .map(|next| match next {
-                Next::Body(body) => format!("{body:?}"),
-                Next::Heartbeat => "heartbeat".to_owned(),
-                Next::Slot((channel, _), Item::Peers(names)) => {
+                NextMessage::Body(body) => format!("{body:?}"),
+                NextMessage::Heartbeat => "heartbeat".to_owned(),
+                NextMessage::Slot((channel, _), QueueItem::Peers(names)) => {
                     format!("{channel} {}", names.len())
                 }
-                Next::Slot((channel, _), Item::AllPeers) => format!("{channel} all"),
-                Next::Slot((channel, _), Item::Relayed(list)) => format!("{channel} {:?}", list[0]),
-                Next::Slot((channel, _), _) => channel.to_string(),
+                NextMessage::Slot((channel, _), QueueItem::AllPeers) => format!("{channel} all"),
+                NextMessage::Slot((channel, _), QueueItem::Relayed(list)) => {
+                    format!("{channel} {:?}", list[0])
+                }
+                NextMessage::Slot((channel, _), _) => channel.to_string(),
             })
             .collect()
     }
 
-    fn relayed(bytes: &[u8]) -> Item {
-        Item::Relayed(VecDeque::from([Arc::from(bytes)]))
+    fn relayed(bytes: &[u8]) -> QueueItem {
+        QueueItem::Relayed(VecDeque::from([Arc::from(bytes)]))
     }
 
     #[test]
     fn slots_merge_and_take_turns_with_messages() {
-        let mut queue = Queue::default();
+        let mut queue = SendQueue::default();
         queue
-            .put(key("t", Slot::Gossip), Item::Peers(names(&[1, 2])), None)
+            .put(
+                key("t", QueueSlot::Gossip),
+                QueueItem::Peers(names(&[1, 2])),
+                None,
+            )
             .unwrap();
         queue
-            .put(key("t", Slot::Gossip), Item::Peers(names(&[2, 3])), None)
+            .put(
+                key("t", QueueSlot::Gossip),
+                QueueItem::Peers(names(&[2, 3])),
+                None,
+            )
             .unwrap();
         queue
-            .put(key("x", Slot::Gossip), relayed(&[7]), None)
+            .put(key("x", QueueSlot::Gossip), relayed(&[7]), None)
             .unwrap();
         queue
-            .put(key("x", Slot::Gossip), relayed(&[8]), None)
+            .put(key("x", QueueSlot::Gossip), relayed(&[8]), None)
             .unwrap();
         for n in 1..=4 {
             queue.push(vec![n]).unwrap();
@@ -313,21 +324,25 @@ mod tests {
         );
         assert!(queue.is_empty());
         queue
-            .put(key("t", Slot::Gossip), Item::AllPeers, None)
+            .put(key("t", QueueSlot::Gossip), QueueItem::AllPeers, None)
             .unwrap();
         queue
-            .put(key("t", Slot::Gossip), Item::Peers(names(&[1])), None)
+            .put(
+                key("t", QueueSlot::Gossip),
+                QueueItem::Peers(names(&[1])),
+                None,
+            )
             .unwrap();
         assert_eq!(drain(&mut queue), ["t all"]);
     }
 
     #[test]
     fn messages_overflow_by_count_and_by_bytes() {
-        let mut queue = Queue::default();
+        let mut queue = SendQueue::default();
         while queue.push(vec![0]).is_ok() {}
         assert_eq!(queue.messages.len(), MAX_MESSAGES);
         assert!(!queue.has_room_to_relay(1));
-        let mut queue = Queue::default();
+        let mut queue = SendQueue::default();
         queue.push(vec![0; MAX_BODY]).unwrap();
         assert!(!queue.has_room_to_relay(1));
         let text = queue.push(vec![0; MAX_BODY]).unwrap_err().to_string();
@@ -340,11 +355,11 @@ mod tests {
 
     #[test]
     fn excess_relayed_gossip_is_dropped() {
-        let mut queue = Queue::default();
+        let mut queue = SendQueue::default();
         let many = |n: usize| {
             key(
                 "x",
-                Slot::Broadcast(PeerName::from_u64(n as u64 + 1).unwrap()),
+                QueueSlot::Broadcast(PeerName::from_u64(n as u64 + 1).unwrap()),
             )
         };
         for n in 0..3 * MAX_RELAYED {
@@ -356,8 +371,12 @@ mod tests {
         assert_eq!(queue.put(many(0), relayed(&big), None), Ok(true));
         assert_eq!(queue.put(many(0), relayed(&big), None), Ok(false));
         for n in 1..MAX_SLOTS {
-            queue.put(many(n), Item::AllPeers, None).unwrap();
+            queue.put(many(n), QueueItem::AllPeers, None).unwrap();
         }
-        assert!(queue.put(many(MAX_SLOTS), Item::AllPeers, None).is_err());
+        assert!(
+            queue
+                .put(many(MAX_SLOTS), QueueItem::AllPeers, None)
+                .is_err()
+        );
     }
 }

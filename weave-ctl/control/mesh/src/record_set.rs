@@ -1,14 +1,14 @@
-//! Gossip channels whose state is a set of independent records, each a line of text. One implementation of [`Channel`] and
-//! [`Reconcile`] serves all of them.
+//! Gossip channels whose state is a set of independent records, each a line of text. One
+//! implementation of [`Channel`] and [`Reconcile`] serves all of them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use weave_types::name::PeerName;
 
-use crate::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed};
+use crate::channel::{Channel, ChannelContext, GossipData, Neighbour, RejectedMessage, Relayed};
 use crate::reconcile::{Checksum, Reconcile, Version, Versions};
-use crate::records::Limits;
+use crate::records::ChannelLimits;
 
 /// Keys of records. They are the [`GossipData`] of a [`RecordSet`].
 pub type Keys = BTreeSet<u64>;
@@ -16,7 +16,7 @@ pub type Keys = BTreeSet<u64>;
 /// Records of a gossip channel. Versions wrap around after `u64::MAX`.
 pub trait RecordSet {
     /// Size limits of the channel.
-    const LIMITS: Limits;
+    const LIMITS: ChannelLimits;
     /// Keys of all records.
     fn keys(&self) -> Keys;
     /// Version of a record.
@@ -28,9 +28,11 @@ pub trait RecordSet {
             .filter_map(|key| Some((key, self.version(key)?)))
             .collect()
     }
-    /// Keys of the records that have changed and have not been announced to neighbours that reconcile.
+    /// Keys of the records that have changed and have not been announced to neighbours that
+    /// reconcile.
     fn unannounced(&mut self) -> &mut Keys;
-    /// Merges the records of a message. Returns the keys of those to pass on in a broadcast, and of the new ones.
+    /// Merges the records of a message. Returns the keys of those to pass on in a broadcast, and of
+    /// the new ones.
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys);
     /// Encodes records, as many as fit into one message.
     fn lines(&self, keys: &mut dyn Iterator<Item = u64>) -> Vec<u8>;
@@ -71,7 +73,7 @@ fn keys(data: &GossipData) -> impl Iterator<Item = u64> {
 }
 
 impl<T: RecordSet> Channel for T {
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> ChannelLimits {
         T::LIMITS
     }
 
@@ -80,7 +82,7 @@ impl<T: RecordSet> Channel for T {
         out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), RejectedMessage> {
         self.on_message(out, from, payload);
         Ok(())
     }
@@ -163,7 +165,8 @@ impl<T: RecordSet> Reconcile for T {
         std::mem::take(self.unannounced())
     }
 
-    /// Ignores the caller's size limit in favour of the channel's: records that were made together must arrive together.
+    /// Ignores the caller's size limit in favour of the channel's: records that were made together
+    /// must arrive together.
     fn records(&mut self, wanted: &mut Versions, _: usize) -> Vec<u8> {
         self.lines(&mut std::iter::from_fn(|| Some(wanted.pop_first()?.0)))
     }

@@ -1,10 +1,12 @@
-//! Defences that all gossip channels share. The sender of a record cannot be verified, so a forged record must do no
-//! lasting harm:
+//! Defences that all gossip channels share. The sender of a record cannot be verified, so a forged
+//! record must do no lasting harm:
 //!
-//! - No version is final. The owner of a record overtakes a forged one ([`correction`]); versions wrap around
-//!   ([`serial`]), or have a ceiling that rises with time ([`highest_timestamp`]).
-//! - No origin takes the room of the others. Each channel declares its [`Limits`], and keeps its account in [`Shares`].
-//! - Records of a peer in the topology take precedence over those of an absent peer ([`Standing`]).
+//! - No version is final. The owner of a record overtakes a forged one ([`correction`]); versions
+//!   wrap around ([`serial`]), or have a ceiling that rises with time ([`highest_timestamp`]).
+//! - No origin takes the room of the others. Each channel declares its [`ChannelLimits`], and keeps
+//!   its account in [`OriginShares`].
+//! - Records of a peer in the topology take precedence over those of an absent peer
+//!   ([`OriginStanding`]).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -23,9 +25,9 @@ pub enum Provenance {
     Relayed,
 }
 
-/// Returns the version with which the owner must publish its record again, after it has received one with the version
-/// `received`; `None` if its own version `ours` prevails anyway. `differs`: whether the contents differ. `last`: the
-/// highest version, as for [`serial::order`].
+/// Returns the version with which the owner must publish its record again, after it has received
+/// one with the version `received`; `None` if its own version `ours` prevails anyway. `differs`:
+/// whether the contents differ. `last`: the highest version, as for [`serial::order`].
 #[must_use]
 pub fn correction(ours: u64, received: u64, differs: bool, last: u64) -> Option<u64> {
     let prevails = match serial::order(received, ours, last) {
@@ -36,28 +38,32 @@ pub fn correction(ours: u64, received: u64, differs: bool, last: u64) -> Option<
     prevails.then_some(received.wrapping_add(1) & last)
 }
 
-/// Returns the highest acceptable version of a record that has several writers, and so no owner who could correct it.
-/// Such versions must not wrap around: three forged ones could beat each other in a circle, and no version would beat
-/// them all. The ceiling is far above any clock, and rises, so that a later version always becomes possible.
+/// Returns the highest acceptable version of a record that has several writers, and so no owner who
+/// could correct it. Such versions must not wrap around: three forged ones could beat each other in
+/// a circle, and no version would beat them all. The ceiling is far above any clock, and rises, so
+/// that a later version always becomes possible.
 #[must_use]
 pub fn highest_timestamp(unix_ms: u64) -> u64 {
     (1 << 62) + unix_ms.min(1 << 61)
 }
 
-/// Size limits of a channel. All but `message` are in a unit of the channel's choice, such as records or bytes.
+/// Size limits of a channel. All but `message` are in a unit of the channel's choice, such as
+/// records or bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct ChannelLimits {
     /// Longest payload, in bytes. The mesh drops longer ones.
     pub message: usize,
     /// Room for the records of one origin.
     pub per_origin: usize,
-    /// Room for the records of all other peers that are present. Absent peers share a second pool of the same size.
+    /// Room for the records of all other peers that are present. Absent peers share a second pool
+    /// of the same size.
     pub total: usize,
-    /// Further room for records that come from their origin itself, which records forged in its name cannot take.
+    /// Further room for records that come from their origin itself, which records forged in its
+    /// name cannot take.
     pub reserve: usize,
 }
 
-impl Limits {
+impl ChannelLimits {
     /// Limits of a channel that stores no records, and accepts the longest messages.
     pub const NO_RECORDS: Self = Self {
         message: MAX_BODY,
@@ -69,7 +75,7 @@ impl Limits {
 
 /// Relation of a record's origin to the cluster, from the least to the most credible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum OriginStanding {
     /// Not in the topology, and not known to have ever been a member.
     Stranger,
     /// Member that is not in the topology now.
@@ -80,20 +86,20 @@ pub enum Standing {
 
 /// Account of the room that the records of each origin take.
 #[derive(Debug)]
-pub struct Shares {
+pub struct OriginShares {
     own: PeerName,
-    limits: Limits,
-    origins: BTreeMap<PeerName, (usize, Standing)>,
+    limits: ChannelLimits,
+    origins: BTreeMap<PeerName, (usize, OriginStanding)>,
     /// Room taken by the other peers that are present.
     present: usize,
     /// Room taken by the peers that are not present.
     away: usize,
 }
 
-impl Shares {
+impl OriginShares {
     /// Creates an empty account for the peer `own`.
     #[must_use]
-    pub fn new(own: PeerName, limits: Limits) -> Self {
+    pub fn new(own: PeerName, limits: ChannelLimits) -> Self {
         Self {
             own,
             limits,
@@ -103,14 +109,15 @@ impl Shares {
         }
     }
 
-    fn share(&self, origin: PeerName) -> (usize, Standing) {
+    fn share(&self, origin: PeerName) -> (usize, OriginStanding) {
         self.origins
             .get(&origin)
             .copied()
-            .unwrap_or((0, Standing::Present))
+            .unwrap_or((0, OriginStanding::Present))
     }
 
-    /// Returns whether an origin may take `more` room. Records of others never take the room of this peer's.
+    /// Returns whether an origin may take `more` room. Records of others never take the room of
+    /// this peer's.
     #[must_use]
     pub fn admits(&self, origin: PeerName, more: usize, provenance: Provenance) -> bool {
         let (used, standing) = self.share(origin);
@@ -121,7 +128,7 @@ impl Shares {
 
         let fits_total = match standing {
             _ if origin == self.own => true,
-            Standing::Present => self.present + more <= self.limits.total + reserve,
+            OriginStanding::Present => self.present + more <= self.limits.total + reserve,
             // The channel removes the excess, so that a record can displace less important ones.
             _ => self.away + more <= self.limits.total + self.limits.reserve,
         };
@@ -130,7 +137,8 @@ impl Shares {
         more == 0 || (fits_total && fits_origin)
     }
 
-    /// Returns the room that the channel must free, by removing records of origins that are not present.
+    /// Returns the room that the channel must free, by removing records of origins that are not
+    /// present.
     #[must_use]
     pub fn excess(&self) -> usize {
         self.away.saturating_sub(self.limits.total)
@@ -159,17 +167,17 @@ impl Shares {
 
     /// Returns the standing of an origin; `None` if it has no records.
     #[must_use]
-    pub fn standing(&self, origin: PeerName) -> Option<Standing> {
+    pub fn standing(&self, origin: PeerName) -> Option<OriginStanding> {
         self.origins.get(&origin).map(|(_, standing)| *standing)
     }
 
     /// Sets the standing of an origin. One without records is kept until the next [`Self::review`].
-    pub fn set_standing(&mut self, origin: PeerName, standing: Standing) {
+    pub fn set_standing(&mut self, origin: PeerName, standing: OriginStanding) {
         self.set(origin, self.share(origin).0, standing);
     }
 
     /// Updates the standing of all other peers. Returns whether any has changed.
-    pub fn review(&mut self, standing: impl Fn(PeerName) -> Standing) -> bool {
+    pub fn review(&mut self, standing: impl Fn(PeerName) -> OriginStanding) -> bool {
         self.origins.retain(|_, (used, _)| *used > 0);
 
         let changed: Vec<PeerName> = self
@@ -186,7 +194,7 @@ impl Shares {
         !changed.is_empty()
     }
 
-    fn set(&mut self, origin: PeerName, used: usize, standing: Standing) {
+    fn set(&mut self, origin: PeerName, used: usize, standing: OriginStanding) {
         let before = self.origins.insert(origin, (used, standing));
         if origin != self.own {
             if let Some((used, standing)) = before {
@@ -196,10 +204,10 @@ impl Shares {
         }
     }
 
-    fn pool(&mut self, standing: Standing) -> &mut usize {
+    fn pool(&mut self, standing: OriginStanding) -> &mut usize {
         match standing {
-            Standing::Present => &mut self.present,
-            Standing::Absent | Standing::Stranger => &mut self.away,
+            OriginStanding::Present => &mut self.present,
+            OriginStanding::Absent | OriginStanding::Stranger => &mut self.away,
         }
     }
 }
@@ -212,13 +220,13 @@ mod tests {
     #[test]
     fn forged_records_leave_room_for_real_ones() {
         let [own, a, b, c] = [1, 2, 3, 4].map(|number| PeerName::from_u64(number).unwrap());
-        let limits = Limits {
+        let limits = ChannelLimits {
             per_origin: 10,
             total: 20,
             reserve: 2,
-            ..Limits::NO_RECORDS
+            ..ChannelLimits::NO_RECORDS
         };
-        let mut shares = Shares::new(own, limits);
+        let mut shares = OriginShares::new(own, limits);
         for origin in [own, a, b] {
             assert!(shares.admits(origin, 10, Provenance::Relayed));
             shares.add(origin, 10);
@@ -228,9 +236,12 @@ mod tests {
             );
         }
         assert!(!shares.admits(c, 1, Provenance::Relayed));
-        assert!(shares.review(|_| Standing::Stranger) && shares.admits(c, 10, Provenance::Relayed));
+        assert!(
+            shares.review(|_| OriginStanding::Stranger)
+                && shares.admits(c, 10, Provenance::Relayed)
+        );
         shares.add(c, 10);
-        shares.set_standing(c, Standing::Absent);
+        shares.set_standing(c, OriginStanding::Absent);
         assert_eq!((shares.excess(), shares.used()), (10, 40));
     }
 }

@@ -14,7 +14,8 @@ pub(crate) const MAX_CHANNELS: usize = 64;
 pub(crate) const MAX_NAME: usize = 256;
 /// Maximum number of remembered payloads, over all channels.
 pub(crate) const MAX_REMEMBERED: usize = 4096;
-/// Maximum size of the remembered payloads, in bytes; the newest one is remembered whatever its size.
+/// Maximum size of the remembered payloads, in bytes; the newest one is remembered whatever its
+/// size.
 pub(crate) const MAX_REMEMBERED_BYTES: usize = 32 << 20;
 
 type Seen = (Arc<str>, Arc<[u8]>);

@@ -1,43 +1,46 @@
 //! Routing tables, computed from the topology (wire.md 4.4).
 //!
-//! `Routes` holds the next hop towards each peer and this peer's position in each broadcast tree. Gossip and data frames
-//! have separate tables, because data frames use only connections that are established at both ends.
+//! `Routes` holds the next hop towards each peer and this peer's position in each broadcast tree.
+//! Gossip and data frames have separate tables, because data frames use only connections that are
+//! established at both ends.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use weave_types::name::PeerName;
 
-use super::peers::Peers;
+use super::peers::TopologyTable;
 
 /// Selection of the connections used for routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Edges {
     /// Established at both ends: for data frames.
     Established,
-    /// Reported by the sending end, established or not: for gossip. With host keys, the other end must not contradict.
+    /// Reported by the sending end, established or not: for gossip. With host keys, the other end
+    /// must not contradict.
     All,
 }
 
 /// Position of this peer in the broadcast tree of another peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tree {
-    /// Neighbour that forwards the broadcasts to this peer; `None` at the root, or if no neighbour does.
-    /// Broadcasts from any other neighbour are dropped: its topology differs, and frames could circulate
-    /// (wire.md 12.13).
+pub struct BroadcastTree {
+    /// Neighbour that forwards the broadcasts to this peer; `None` at the root, or if no neighbour
+    /// does. Broadcasts from any other neighbour are dropped: its topology differs, and frames
+    /// could circulate (wire.md 12.13).
     pub from: Option<PeerName>,
     /// Neighbours to which this peer forwards the broadcasts.
     pub to: Vec<PeerName>,
 }
 
-/// Adjacency lists of all peers by number, in order. All lists share one vector, with the end of each peer's
-/// part: separate vectors would cost more than the searches in a mesh of hundreds of peers.
+/// Adjacency lists of all peers by number, in order. All lists share one vector, with the end of
+/// each peer's part: separate vectors would cost more than the searches in a mesh of hundreds of
+/// peers.
 #[derive(Debug, Default)]
-struct Graph {
+struct PeerGraph {
     list: Vec<u32>,
     ends: Vec<usize>,
 }
 
-impl Graph {
+impl PeerGraph {
     /// Ends the list of the current peer.
     fn close(&mut self) {
         self.ends.push(self.list.len());
@@ -84,20 +87,20 @@ struct SharedTree {
     neighbours: Vec<PeerName>,
 }
 
-/// Routing tables of one peer for one state of the topology. Peers are numbered in the order of their names,
-/// because that order decides between equal paths.
+/// Routing tables of one peer for one state of the topology. Peers are numbered in the order of
+/// their names, because that order decides between equal paths.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     names: Vec<PeerName>,
     /// UIDs of the peers' processes.
     uids: Vec<u64>,
     own: Option<u32>,
-    established: Graph,
-    all: Graph,
+    established: PeerGraph,
+    all: PeerGraph,
     unicast: Hops,
     unicast_all: Hops,
     weights: Vec<(PeerName, u32)>,
-    cache: HashMap<(PeerName, Edges), Tree>,
+    cache: HashMap<(PeerName, Edges), BroadcastTree>,
     /// The tree of all floods; `None` in a full mesh, where each origin has its own.
     shared_tree: Option<SharedTree>,
 }
@@ -105,10 +108,10 @@ pub(crate) struct Routes {
 impl Routes {
     /// Computes the tables of peer `own`.
     #[must_use]
-    pub(crate) fn compute(peers: &Peers, own: PeerName) -> Self {
+    pub(crate) fn compute(peers: &TopologyTable, own: PeerName) -> Self {
         let names: Vec<PeerName> = peers.iter().map(|p| p.name).collect();
 
-        let [mut all, mut claimed, mut on_demand] = <[Graph; 3]>::default();
+        let [mut all, mut claimed, mut on_demand] = <[PeerGraph; 3]>::default();
         for peer in peers.iter() {
             let mut at = 0;
             // Connections and names are both sorted, so one pass over the names finds all numbers.
@@ -163,8 +166,9 @@ impl Routes {
 
     /// Computes the shared tree, whose root is the reachable peer with the lowest name.
     ///
-    /// Floods get lost while the peers disagree about the tree, so it avoids the connections that come and go with traffic.
-    fn span(&self, own: u32, on_demand: &Graph) -> SharedTree {
+    /// Floods get lost while the peers disagree about the tree, so it avoids the connections that
+    /// come and go with traffic.
+    fn span(&self, own: u32, on_demand: &PeerGraph) -> SharedTree {
         let root = self
             .unicast
             .iter()
@@ -198,8 +202,8 @@ impl Routes {
         shared.is_some_and(|tree| tree.neighbours.contains(&neighbour))
     }
 
-    /// Other reachable peers, each with the first hop of floods towards it. In a full mesh that is the hop of unicasts, as
-    /// both come from the same search.
+    /// Other reachable peers, each with the first hop of floods towards it. In a full mesh that is
+    /// the hop of unicasts, as both come from the same search.
     pub(crate) fn flood_branches(&self) -> impl Iterator<Item = (PeerName, PeerName)> {
         let hops = self
             .shared_tree
@@ -212,7 +216,7 @@ impl Routes {
     }
 
     /// Returns the tree along which the data frames that a peer broadcasts travel.
-    pub(crate) fn data_tree(&mut self, origin: PeerName) -> Option<Tree> {
+    pub(crate) fn data_tree(&mut self, origin: PeerName) -> Option<BroadcastTree> {
         let Some(shared) = &self.shared_tree else {
             return self.tree(origin, Edges::Established).cloned();
         };
@@ -220,7 +224,7 @@ impl Routes {
         let hop = (*shared.hops.get(self.names.binary_search(&origin).ok()?)?)?;
         let from = self.name_of_hop(hop);
         let to = shared.neighbours.iter().filter(|name| Some(**name) != from);
-        Some(Tree {
+        Some(BroadcastTree {
             from,
             to: to.copied().collect(),
         })
@@ -280,7 +284,7 @@ impl Routes {
     }
 
     /// Returns the broadcast tree of a peer, computed on first use; `None` for an unknown peer.
-    fn tree(&mut self, origin: PeerName, edges: Edges) -> Option<&Tree> {
+    fn tree(&mut self, origin: PeerName, edges: Edges) -> Option<&BroadcastTree> {
         let known = self.names.binary_search(&origin).ok().zip(self.own);
         // The cache holds known origins only, so it cannot grow beyond the table of peers.
         let (origin_number, own) = known?;
@@ -300,7 +304,7 @@ impl Routes {
                 &[]
             };
 
-            Tree {
+            BroadcastTree {
                 from: lookup(&found.parents, own)
                     .and_then(|parent| names.get(parent as usize).copied()),
                 to: list
@@ -314,7 +318,7 @@ impl Routes {
     }
 
     /// Broadcast trees for data frames, of all peers that can reach this one.
-    pub(crate) fn broadcasts(&mut self) -> BTreeMap<PeerName, Tree> {
+    pub(crate) fn broadcasts(&mut self) -> BTreeMap<PeerName, BroadcastTree> {
         let reachable: Vec<PeerName> = self.unicast().map(|(name, _)| name).collect();
         reachable
             .into_iter()
@@ -322,7 +326,8 @@ impl Routes {
             .collect()
     }
 
-    /// Number of reachable peers for gossip, including this one (wire.md 4.3 "number of table entries").
+    /// Number of reachable peers for gossip, including this one (wire.md 4.3 "number of table
+    /// entries").
     #[must_use]
     pub(crate) fn gossip_entries(&self) -> usize {
         self.unicast_all.iter().filter(|h| h.is_some()).count()
@@ -357,7 +362,7 @@ struct SearchResult {
 }
 
 /// Breadth-first search from a peer, each level in order of names, until the stop peer is reached.
-fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
+fn search(graph: &PeerGraph, from: u32, stop: Option<u32>) -> SearchResult {
     let mut hops: Hops = vec![None; graph.len()];
     if let Some(start) = hops.get_mut(from as usize) {
         *start = Some(from);
@@ -392,9 +397,10 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
     SearchResult { hops, parents }
 }
 
-/// Returns the predecessor of each peer on its best path from `root`: the one with the fewest edges that `avoided` has in either
-/// direction, then with the fewest hops, then with the lowest predecessor. This is Dijkstra's algorithm.
-fn search_avoiding(graph: &Graph, root: u32, avoided: &Graph) -> Vec<Option<u32>> {
+/// Returns the predecessor of each peer on its best path from `root`: the one with the fewest edges
+/// that `avoided` has in either direction, then with the fewest hops, then with the lowest
+/// predecessor. This is Dijkstra's algorithm.
+fn search_avoiding(graph: &PeerGraph, root: u32, avoided: &PeerGraph) -> Vec<Option<u32>> {
     let mut parents = vec![None; graph.len()];
     let mut costs = vec![(u32::MAX, u32::MAX); graph.len()];
     costs[root as usize] = (0, 0);
@@ -428,7 +434,7 @@ mod tests {
         PeerName::from_u64(u64::from(letter)).unwrap()
     }
 
-    fn peers(own: char, links: &[(char, &str)]) -> Peers {
+    fn peers(own: char, links: &[(char, &str)]) -> TopologyTable {
         let summary = |(from, to): &(char, &str)| PeerSummary {
             name: name(*from),
             nickname: String::new(),
@@ -451,7 +457,7 @@ mod tests {
             signature: None,
         };
         let own_summary = links.iter().find(|l| l.0 == own).map(summary).unwrap();
-        let mut peers = Peers::new(own_summary);
+        let mut peers = TopologyTable::new(own_summary);
         peers.apply(links.iter().map(summary).collect());
         peers
     }
@@ -517,7 +523,7 @@ mod tests {
                 }
             }
             let links: Vec<(char, &str)> = links.iter().map(|(c, to)| (*c, to.as_str())).collect();
-            let trees: BTreeMap<PeerName, BTreeMap<PeerName, Tree>> = all
+            let trees: BTreeMap<PeerName, BTreeMap<PeerName, BroadcastTree>> = all
                 .iter()
                 .map(|c| {
                     (

@@ -1,12 +1,15 @@
-//! Sanitizer for texts received from peers (nicknames, addresses, container IDs), which appear in terminals and logs.
+//! Sanitizer for texts received from peers (nicknames, addresses, container IDs), which appear in
+//! terminals and logs.
 
 use std::borrow::Cow;
 
-/// Target of log events that anybody who reaches a port can cause. The daemon logs only a few of them.
+/// Target of log events that anybody who reaches a port can cause. The daemon logs only a few of
+/// them.
 pub const STRANGER: &str = "stranger";
 
-/// Decodes UTF-8 and replaces every character that a terminal would interpret or hide by U+FFFD: control characters,
-/// line and paragraph separators, bidirectional marks, invisible spaces. Invalid bytes are replaced likewise.
+/// Decodes UTF-8 and replaces every character that a terminal would interpret or hide by U+FFFD:
+/// control characters, line and paragraph separators, bidirectional marks, invisible spaces.
+/// Invalid bytes are replaced likewise.
 #[must_use]
 pub fn printable(bytes: &[u8]) -> Cow<'_, str> {
     let text = String::from_utf8_lossy(bytes);

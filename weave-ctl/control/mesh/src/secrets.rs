@@ -1,7 +1,8 @@
 //! Creation and wiping of secrets.
 //!
-//! A generator in this process, such as that of `rand::random`, must never produce a secret: its state stays in memory, and
-//! gives away all its earlier output. A secret is kept on the heap, because each move of a value leaves a copy behind.
+//! A generator in this process, such as that of `rand::random`, must never produce a secret: its
+//! state stays in memory, and gives away all its earlier output. A secret is kept on the heap,
+//! because each move of a value leaves a copy behind.
 
 #[cfg(feature = "testing")]
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};

@@ -1,9 +1,10 @@
 //! Serial number arithmetic for versions received from the network (compare RFC 1982).
 //!
-//! The owner of a record announces a change with a greater version. With plain integer order, one forged message with
-//! the highest version would silence the owner for ever. Versions therefore wrap around, and the later of two is the
-//! one that is at most half the range ahead, so a later version always exists. Honest peers increment versions by
-//! one; for them this order equals the integer order that Weave Net uses.
+//! The owner of a record announces a change with a greater version. With plain integer order, one
+//! forged message with the highest version would silence the owner for ever. Versions therefore
+//! wrap around, and the later of two is the one that is at most half the range ahead, so a later
+//! version always exists. Honest peers increment versions by one; for them this order equals the
+//! integer order that Weave Net uses.
 
 use std::cmp::Ordering;
 
@@ -14,7 +15,8 @@ pub fn order(a: u64, b: u64, last: u64) -> Ordering {
     let half = last / 2 + 1;
     match ahead {
         0 => Ordering::Equal,
-        // The versions are exactly half the range apart: the smaller one wins, as it is more likely to be honest.
+        // The versions are exactly half the range apart: the smaller one wins, as it is more likely
+        // to be honest.
         _ if ahead == half => b.cmp(&a),
         _ if ahead < half => Ordering::Greater,
         _ => Ordering::Less,

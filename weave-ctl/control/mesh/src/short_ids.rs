@@ -9,7 +9,7 @@ use weave_types::name::{PeerName, ShortId};
 use crate::reconcile::mix;
 
 #[derive(Debug, Default, Clone)]
-struct Slot {
+struct ShortIdSlot {
     owner: Option<PeerName>,
     /// Other peers that claim the same short ID.
     others: BTreeSet<PeerName>,
@@ -17,24 +17,25 @@ struct Slot {
 
 /// Consequences of a change of the table.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Effect {
+pub(crate) struct ClaimEffect {
     /// The short ID has a new owner, or none, or its first one.
     pub(crate) changed: bool,
-    /// Peer that should pick a new short ID: it has lost this one, or a peer with a lower name claims it.
+    /// Peer that should pick a new short ID: it has lost this one, or a peer with a lower name
+    /// claims it.
     pub(crate) displaced: Option<PeerName>,
 }
 
 /// Ownership table with one slot for each short ID.
 ///
-/// If two peers claim the same short ID, Weave Net treats the one with the lower name as the owner. This
-/// table prefers the local peer and its neighbours: traffic continues to reach them, however many peers an
-/// attacker invents.
+/// If two peers claim the same short ID, Weave Net treats the one with the lower name as the owner.
+/// This table prefers the local peer and its neighbours: traffic continues to reach them, however
+/// many peers an attacker invents.
 ///
-/// With host keys, a peer that has derived its ID from its name takes precedence over both rules. A member cannot change its name, so it
-/// can displace another one only once.
+/// With host keys, a peer that has derived its ID from its name takes precedence over both rules. A
+/// member cannot change its name, so it can displace another one only once.
 #[derive(Debug, Clone)]
 pub(crate) struct ShortIds {
-    slots: Vec<Slot>,
+    slots: Vec<ShortIdSlot>,
     /// The local peer and its neighbours.
     near: BTreeSet<PeerName>,
     /// Whether [`derived`] IDs prevail.
@@ -55,7 +56,7 @@ fn derived(peer: PeerName) -> impl Iterator<Item = ShortId> {
 impl Default for ShortIds {
     fn default() -> Self {
         Self {
-            slots: vec![Slot::default(); ShortId::COUNT],
+            slots: vec![ShortIdSlot::default(); ShortId::COUNT],
             near: BTreeSet::new(),
             prefers_derived: false,
         }
@@ -84,7 +85,7 @@ impl ShortIds {
     }
 
     /// Records that a peer claims this short ID.
-    pub(crate) fn claim(&mut self, id: ShortId, peer: PeerName) -> Effect {
+    pub(crate) fn claim(&mut self, id: ShortId, peer: PeerName) -> ClaimEffect {
         let owner = self.owner(id);
         let changed = owner.is_none_or(|owner| self.rank(id, peer) < self.rank(id, owner));
         // An owner that keeps the ID here may lose it on other hosts.
@@ -92,10 +93,10 @@ impl ShortIds {
             .filter(|owner| changed || self.common_rank(id, peer) < self.common_rank(id, *owner));
 
         if owner == Some(peer) {
-            return Effect::default();
+            return ClaimEffect::default();
         }
         let Some(slot) = self.slots.get_mut(usize::from(id.get())) else {
-            return Effect::default();
+            return ClaimEffect::default();
         };
 
         if changed {
@@ -105,7 +106,7 @@ impl ShortIds {
             slot.others.insert(peer);
         }
 
-        Effect { changed, displaced }
+        ClaimEffect { changed, displaced }
     }
 
     /// Returns the peers that claim a short ID without owning it.
@@ -116,14 +117,14 @@ impl ShortIds {
     }
 
     /// Removes the claim of a peer that has left or changed its short ID.
-    pub(crate) fn release(&mut self, id: ShortId, peer: PeerName) -> Effect {
+    pub(crate) fn release(&mut self, id: ShortId, peer: PeerName) -> ClaimEffect {
         let next = self.others(id).min_by_key(|other| self.rank(id, *other));
         let Some(slot) = self.slots.get_mut(usize::from(id.get())) else {
-            return Effect::default();
+            return ClaimEffect::default();
         };
         if slot.owner != Some(peer) {
             slot.others.remove(&peer);
-            return Effect::default();
+            return ClaimEffect::default();
         }
 
         slot.owner = next;
@@ -131,24 +132,29 @@ impl ShortIds {
             slot.others.remove(&owner);
         }
 
-        Effect {
+        ClaimEffect {
             changed: true,
             displaced: None,
         }
     }
 
     /// Records that a peer has become a neighbour or is no longer one. `id` is the peer's short ID.
-    pub(crate) fn set_near(&mut self, peer: PeerName, near: bool, id: Option<ShortId>) -> Effect {
+    pub(crate) fn set_near(
+        &mut self,
+        peer: PeerName,
+        near: bool,
+        id: Option<ShortId>,
+    ) -> ClaimEffect {
         let changed = if near {
             self.near.insert(peer)
         } else {
             self.near.remove(&peer)
         };
         if !changed {
-            return Effect::default();
+            return ClaimEffect::default();
         }
         let Some(id) = id else {
-            return Effect::default();
+            return ClaimEffect::default();
         };
 
         let before = self.owner(id);
@@ -159,7 +165,7 @@ impl ShortIds {
         }
 
         let changed = self.owner(id) != before;
-        Effect {
+        ClaimEffect {
             changed,
             displaced: None,
         }
@@ -202,7 +208,8 @@ impl ShortIds {
         derived(peer).find(|id| self.prefers_derived && self.owner(*id).is_none())
     }
 
-    /// Picks a random free short ID, if possible of [`ShortId::PREFERRED`]; `None` if all are taken.
+    /// Picks a random free short ID, if possible of [`ShortId::PREFERRED`]; `None` if all are
+    /// taken.
     pub(crate) fn pick_free(&self, rng: &mut SmallRng) -> Option<ShortId> {
         self.pick_free_in(ShortId::PREFERRED, rng)
             .or_else(|| self.pick_free_in(0..ShortId::PREFERRED.start, rng))
@@ -233,19 +240,19 @@ mod tests {
     fn events() {
         let id = ShortId::new(0).unwrap();
         let mut table = ShortIds::default();
-        let only_changed = Effect {
+        let only_changed = ClaimEffect {
             changed: true,
-            ..Effect::default()
+            ..ClaimEffect::default()
         };
         assert_eq!(table.claim(id, peer(5)), only_changed, "first claim");
         assert_eq!(
             table.claim(id, peer(7)),
-            Effect::default(),
+            ClaimEffect::default(),
             "higher name goes to others"
         );
         assert_eq!(
             table.claim(id, peer(3)),
-            Effect {
+            ClaimEffect {
                 changed: true,
                 displaced: Some(peer(5))
             },
@@ -254,7 +261,7 @@ mod tests {
         assert_eq!(table.owner(id), Some(peer(3)));
         assert_eq!(
             table.release(id, peer(3)),
-            Effect {
+            ClaimEffect {
                 changed: true,
                 displaced: None
             }
@@ -262,19 +269,19 @@ mod tests {
         assert_eq!(table.owner(id), Some(peer(5)), "lowest of the others");
         assert_eq!(
             table.release(id, peer(7)),
-            Effect::default(),
+            ClaimEffect::default(),
             "a non-owner disappears"
         );
         assert_eq!(table.release(id, peer(5)), only_changed, "no others: free");
         assert_eq!(table.owner(id), None);
         assert_eq!(
             table.claim(id, peer(9)),
-            Effect {
+            ClaimEffect {
                 changed: true,
                 displaced: None
             }
         );
-        assert_eq!(table.claim(id, peer(9)), Effect::default(), "again");
+        assert_eq!(table.claim(id, peer(9)), ClaimEffect::default(), "again");
     }
 
     #[test]

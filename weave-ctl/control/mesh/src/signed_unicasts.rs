@@ -1,5 +1,5 @@
-//! Signatures of unicasts that other peers relay, in a locked cluster (wire.md 13.10). A neighbour's own unicasts need none, as
-//! its connection is authenticated.
+//! Signatures of unicasts that other peers relay, in a locked cluster (wire.md 13.10). A
+//! neighbour's own unicasts need none, as its connection is authenticated.
 //!
 //! ```text
 //! message | UID of the source (8) | UID of the destination (8) | sequence number (8) | signature of all that (64)
@@ -10,22 +10,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use weave_types::name::PeerName;
 
 use crate::core::Mesh;
-use crate::signing::{Signature, Subject};
+use crate::signing::{Signature, SignedSubject};
 
-/// Size of the replay window: the number of later unicasts from the same source that may overtake a unicast.
+/// Size of the replay window: the number of later unicasts from the same source that may overtake a
+/// unicast.
 const WINDOW: usize = 64;
 /// Number of processes of each source whose unicasts are remembered.
 const PROCESSES: usize = 4;
 
 /// Sequence numbers of sent and received unicasts.
 #[derive(Debug, Default)]
-pub(crate) struct Replays {
+pub(crate) struct ReplayWindows {
     last_sent: u64,
-    /// Latest processes of each source by UID, oldest first, each with the highest numbers received.
+    /// Latest processes of each source by UID, oldest first, each with the highest numbers
+    /// received.
     received: BTreeMap<PeerName, VecDeque<(u64, BTreeSet<u64>)>>,
 }
 
-impl Replays {
+impl ReplayWindows {
     /// Forgets the sources for which `keep` returns false.
     pub(crate) fn retain(&mut self, keep: impl Fn(PeerName) -> bool) {
         self.received.retain(|peer, _| keep(*peer));
@@ -64,10 +66,11 @@ impl Mesh {
         for number in [self.config.uid, their_uid, self.replays.last_sent] {
             body.extend(number.to_be_bytes());
         }
-        body.extend(keys.sign(Subject::Unicast, body).0);
+        body.extend(keys.sign(SignedSubject::Unicast, body).0);
     }
 
-    /// Returns whether a relayed unicast for this process is signed by `source` and is not a replay. Always true while the cluster is not locked.
+    /// Returns whether a relayed unicast for this process is signed by `source` and is not a
+    /// replay. Always true while the cluster is not locked.
     pub(crate) fn is_authentic(&mut self, source: PeerName, body: &[u8]) -> bool {
         let Some(keys) = self.peers.keys().filter(|keys| keys.is_locked()) else {
             return true;
@@ -80,7 +83,12 @@ impl Mesh {
         };
 
         u64::from_be_bytes(*our_uid) == self.config.uid
-            && keys.is_signed_by(source, Subject::Unicast, signed, &Signature(*signature))
+            && keys.is_signed_by(
+                source,
+                SignedSubject::Unicast,
+                signed,
+                &Signature(*signature),
+            )
             && self.replays.is_new(
                 source,
                 u64::from_be_bytes(*their_uid),
@@ -97,7 +105,7 @@ mod tests {
     #[test]
     fn a_unicast_counts_once_even_if_others_overtake_it() {
         let source = PeerName::from_u64(1).unwrap();
-        let mut replays = Replays::default();
+        let mut replays = ReplayWindows::default();
         for number in (2..=WINDOW as u64).chain([1, 1000]) {
             assert!(replays.is_new(source, 7, number));
         }

@@ -1,5 +1,5 @@
-//! Signatures of records and unicasts in a cluster with host keys (wire.md 13.10). The mesh and its channels say what is
-//! signed; `weave-membership` has the keys.
+//! Signatures of records and unicasts in a cluster with host keys (wire.md 13.10). The mesh and its
+//! channels say what is signed; `weave-membership` has the keys.
 
 use std::fmt::Debug;
 
@@ -35,7 +35,7 @@ impl<'de> Deserialize<'de> for Signature {
 
 /// Kind of signed bytes. It is signed too, so that no signature is valid for another kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Subject {
+pub enum SignedSubject {
     /// Record of the topology.
     Topology,
     /// Unicast that other peers relay.
@@ -49,29 +49,31 @@ pub enum Subject {
 }
 
 /// Key of this host, and those of the members.
-pub trait Keys: Debug + Send + Sync {
-    /// Returns whether only signed records count. Hosts sign before that, so that the lock interrupts nothing.
+pub trait MemberKeys: Debug + Send + Sync {
+    /// Returns whether only signed records count. Hosts sign before that, so that the lock
+    /// interrupts nothing.
     fn is_locked(&self) -> bool;
     /// Returns whether a member or an admin has this name.
     fn is_member(&self, peer: PeerName) -> bool;
     /// Returns whether an admin has this name.
     fn is_admin(&self, peer: PeerName) -> bool;
     /// Signs bytes with this host's key.
-    fn sign(&self, subject: Subject, bytes: &[u8]) -> Signature;
+    fn sign(&self, subject: SignedSubject, bytes: &[u8]) -> Signature;
     /// Returns whether the member with this name has signed the bytes.
     fn is_signed_by(
         &self,
         peer: PeerName,
-        subject: Subject,
+        subject: SignedSubject,
         bytes: &[u8],
         signature: &Signature,
     ) -> bool;
 
-    /// Returns whether bytes are accepted as coming from a peer. Once the cluster is locked, that requires the peer's signature.
+    /// Returns whether bytes are accepted as coming from a peer. Once the cluster is locked, that
+    /// requires the peer's signature.
     fn accepts(
         &self,
         peer: PeerName,
-        subject: Subject,
+        subject: SignedSubject,
         bytes: &[u8],
         signature: Option<&Signature>,
     ) -> bool {

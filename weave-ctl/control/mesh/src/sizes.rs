@@ -4,7 +4,7 @@ use super::core::Mesh;
 
 /// Numbers of items held by a mesh.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Sizes {
+pub struct MeshSizes {
     /// Peers in the topology, including this one.
     pub(crate) peers: usize,
     /// Connections of all peers in the topology.
@@ -24,11 +24,11 @@ pub struct Sizes {
 impl Mesh {
     /// Returns the current sizes.
     #[must_use]
-    pub fn sizes(&self) -> Sizes {
+    pub fn sizes(&self) -> MeshSizes {
         let queued = self.connections.values().map(|c| c.queue.overflow());
         let (messages, slots) = queued.fold((0, 0), |(m, s), q| (m + q.messages, s + q.slots));
 
-        Sizes {
+        MeshSizes {
             peers: self.peers.len(),
             links: self.peers.iter().map(|p| p.connections.len()).sum(),
             connections: self.connections.len(),

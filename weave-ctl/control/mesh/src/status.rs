@@ -1,7 +1,8 @@
 //! Queries about the state of the mesh: peers, routes, short IDs, connections.
 //!
-//! These methods of `Mesh` are how the rest of the daemon reads the topology and the routing tables. `ConnectionStatus` describes
-//! a connection or a dial target for `weave status connections`.
+//! These methods of `Mesh` are how the rest of the daemon reads the topology and the routing
+//! tables. `ConnectionStatus` describes a connection or a dial target for `weave status
+//! connections`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,19 +14,19 @@ use weave_types::name::{PeerName, ShortId};
 
 use super::ConnId;
 use super::address_book::KnownPeer;
-use super::channel::Membership;
-use super::core::{Counters, Mesh};
-use super::routes::{Edges, Tree};
+use super::channel::ReachablePeers;
+use super::core::{Mesh, MeshCounters};
+use super::routes::{BroadcastTree, Edges};
 use super::summary::PeerSummary;
-use super::targets::State;
+use super::targets::TargetState;
 
-/// Time after which all peers know a peer that was added to the topology: one update, and one recalculation
-/// of routes at each peer on the way.
+/// Time after which all peers know a peer that was added to the topology: one update, and one
+/// recalculation of routes at each peer on the way.
 const CONVERGENCE_TIME: Duration = Duration::from_millis(300);
 
 /// Time of the next attempt after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retry {
+pub enum NextRetry {
     /// After this delay.
     In(Duration),
     /// Only after the target was added again as a direct peer.
@@ -43,7 +44,7 @@ pub struct ConnectionStatus {
     /// `failed`, `retrying`: reason why the latest attempt or connection ended.
     pub error: Option<ConnectionError>,
     /// `failed`: time of the next attempt.
-    pub retry: Option<Retry>,
+    pub retry: Option<NextRetry>,
     /// `established`, `pending`: name and nickname of the remote.
     pub remote: Option<(PeerName, String)>,
     /// `established`, `pending`: connection number of the driver.
@@ -99,20 +100,20 @@ impl Mesh {
     }
 
     /// Broadcast trees for data frames, by originator.
-    pub fn broadcast_routes(&mut self) -> BTreeMap<PeerName, Tree> {
+    pub fn broadcast_routes(&mut self) -> BTreeMap<PeerName, BroadcastTree> {
         self.routes.broadcasts()
     }
 
-    /// Returns each reachable peer with the neighbour through which floods from this peer reach it. Whatever the origin, a
-    /// neighbour passes a flood only to peers that are listed with it.
+    /// Returns each reachable peer with the neighbour through which floods from this peer reach it.
+    /// Whatever the origin, a neighbour passes a flood only to peers that are listed with it.
     pub fn flood_branches(&self) -> impl Iterator<Item = (PeerName, PeerName)> {
         self.routes.flood_branches()
     }
 
     /// Peers that are reachable now.
     #[must_use]
-    pub fn membership(&self, now: Now) -> Membership {
-        Membership {
+    pub fn membership(&self, now: Now) -> ReachablePeers {
+        ReachablePeers {
             peers: self.peers.iter().map(|peer| peer.name).collect(),
             neighbours: self.connections.peers().collect(),
             connecting: self.targets.has_pending_first_attempt(),
@@ -158,7 +159,8 @@ impl Mesh {
         self.peers.short_ids().owner(id)
     }
 
-    /// Returns a peer's short ID if the peer owns it. Frames with a contested ID would reach another peer.
+    /// Returns a peer's short ID if the peer owns it. Frames with a contested ID would reach
+    /// another peer.
     #[must_use]
     pub fn short_id_of(&self, peer: PeerName) -> Option<ShortId> {
         let id = self.peers.get(peer)?.short_id?;
@@ -194,8 +196,8 @@ impl Mesh {
         self.targets.direct_at(addr)
     }
 
-    /// Addresses of known peers: direct peers, peers that were connected, established neighbours and, with
-    /// `include_indirect`, peers known only from others.
+    /// Addresses of known peers: direct peers, peers that were connected, established neighbours
+    /// and, with `include_indirect`, peers known only from others.
     pub fn peer_addresses(&self, include_indirect: bool) -> impl Iterator<Item = IpAddr> {
         let neighbours = self.connections.values().filter(|c| c.established);
         let others = include_indirect
@@ -210,7 +212,8 @@ impl Mesh {
             .chain(others.filter_map(move |peer| self.address_seen_by_neighbour(peer)))
     }
 
-    /// Returns a peer's address as its first TCP neighbour reports it. One neighbour is enough to learn the address.
+    /// Returns a peer's address as its first TCP neighbour reports it. One neighbour is enough to
+    /// learn the address.
     fn address_seen_by_neighbour(&self, peer: &PeerSummary) -> Option<IpAddr> {
         let over_tcp = peer
             .connections
@@ -229,7 +232,7 @@ impl Mesh {
 
     /// Counters of refused and dropped items.
     #[must_use]
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> MeshCounters {
         self.statistics.counters
     }
 
@@ -251,21 +254,24 @@ impl Mesh {
             is_over_udp: c.is_over_udp,
         });
 
-        // Remembered and announced addresses are guesses, and listed only while this host has no connection at all.
+        // Remembered and announced addresses are guesses, and listed only while this host has no
+        // connection at all.
         let targets = self.targets.iter().filter(|(address, _)| {
             self.connections.is_empty() || !self.is_guessed_address(*address)
         });
         let targets = targets.filter_map(|(address, target)| {
             let state = match (target.state, &target.error) {
-                (State::Waiting, Some(_)) => ConnectionState::Failed,
-                (State::Attempting, Some(_)) => ConnectionState::Retrying,
-                (State::Attempting | State::Waiting, None) => ConnectionState::Connecting,
-                (State::Connected | State::Suspended, _) => return None,
+                (TargetState::Waiting, Some(_)) => ConnectionState::Failed,
+                (TargetState::Attempting, Some(_)) => ConnectionState::Retrying,
+                (TargetState::Attempting | TargetState::Waiting, None) => {
+                    ConnectionState::Connecting
+                }
+                (TargetState::Connected | TargetState::Suspended, _) => return None,
             };
 
             let next = target
                 .try_at
-                .map_or(Retry::Never, |at| Retry::In(at.saturating_sub(now)));
+                .map_or(NextRetry::Never, |at| NextRetry::In(at.saturating_sub(now)));
             Some(ConnectionStatus {
                 address,
                 outbound: true,
@@ -281,7 +287,8 @@ impl Mesh {
         connections.chain(targets).collect()
     }
 
-    /// Returns whether a dial target is neither a direct peer nor an address at which other peers are connected.
+    /// Returns whether a dial target is neither a direct peer nor an address at which other peers
+    /// are connected.
     fn is_guessed_address(&self, address: SocketAddr) -> bool {
         !self.targets.is_direct(address) && !self.dialling.reported.contains(&address)
     }

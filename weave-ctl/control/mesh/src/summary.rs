@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use weave_types::name::{PeerName, ShortId};
 
-use super::gob::{Decoder, Encoder, Fields, GobError, Type, Value, put_uint};
+use super::gob::{Decoder, Encoder, GobError, GobType, GobValue, StructEncoder, put_uint};
 use super::ipv6_address;
 use super::signing::Signature;
 
@@ -23,14 +23,16 @@ pub struct PeerSummary {
     pub connections: Vec<ConnectionSummary>,
     /// Addresses at which the peer says that it listens. Weave Net's format has no room for them.
     pub addresses: Vec<SocketAddr>,
-    /// Largest number of peers with which the peer wants a full mesh; `None` for any number, as in Weave Net's format.
+    /// Largest number of peers with which the peer wants a full mesh; `None` for any number, as in
+    /// Weave Net's format.
     pub full_mesh_limit: Option<u32>,
     /// Signature of the peer's host key. Weave Net's format has no room for it either.
     pub signature: Option<Signature>,
 }
 
 impl PeerSummary {
-    /// Returns a record that its peer has not published yet, which has version 0 and no connections.
+    /// Returns a record that its peer has not published yet, which has version 0 and no
+    /// connections.
     pub(crate) fn unpublished(
         name: PeerName,
         nickname: &str,
@@ -50,7 +52,8 @@ impl PeerSummary {
         }
     }
 
-    /// Restores from an earlier version the fields that a record loses when a Weave Net peer relays it.
+    /// Restores from an earlier version the fields that a record loses when a Weave Net peer relays
+    /// it.
     pub(crate) fn restore_from(&mut self, earlier: &Self) {
         if self.addresses.is_empty() {
             self.addresses.clone_from(&earlier.addresses);
@@ -65,7 +68,8 @@ impl PeerSummary {
         }
     }
 
-    /// Returns whether this peer reports an established connection with `other`. Requires sorted connections.
+    /// Returns whether this peer reports an established connection with `other`. Requires sorted
+    /// connections.
     #[must_use]
     pub fn is_established_with(&self, other: PeerName) -> bool {
         self.connection_with(other)
@@ -93,28 +97,30 @@ pub struct ConnectionSummary {
     pub outbound: bool,
     /// True if the reporting peer has established the connection.
     pub established: bool,
-    /// True if the reporting peer opened the connection for its traffic in a partial mesh. Weave Net's format has no room for it.
+    /// True if the reporting peer opened the connection for its traffic in a partial mesh. Weave
+    /// Net's format has no room for it.
     pub on_demand: bool,
 }
 
-const PEER_FIELDS: [(&str, Type); 6] = [
-    ("NameByte", Type::Bytes),
-    ("NickName", Type::String),
-    ("UID", Type::Uint),
-    ("Version", Type::Uint),
-    ("ShortID", Type::Uint),
-    ("HasShortID", Type::Bool),
+const PEER_FIELDS: [(&str, GobType); 6] = [
+    ("NameByte", GobType::Bytes),
+    ("NickName", GobType::String),
+    ("UID", GobType::Uint),
+    ("Version", GobType::Uint),
+    ("ShortID", GobType::Uint),
+    ("HasShortID", GobType::Bool),
 ];
 
-const CONNECTION_FIELDS: [(&str, Type); 4] = [
-    ("NameByte", Type::Bytes),
-    ("RemoteTCPAddr", Type::String),
-    ("Outbound", Type::Bool),
-    ("Established", Type::Bool),
+const CONNECTION_FIELDS: [(&str, GobType); 4] = [
+    ("NameByte", GobType::Bytes),
+    ("RemoteTCPAddr", GobType::String),
+    ("Outbound", GobType::Bool),
+    ("Established", GobType::Bool),
 ];
 
-static PEER: Type = Type::Struct("peerSummary", &PEER_FIELDS);
-static CONNECTIONS: Type = Type::Slice(&Type::Struct("connectionSummary", &CONNECTION_FIELDS));
+static PEER: GobType = GobType::Struct("peerSummary", &PEER_FIELDS);
+static CONNECTIONS: GobType =
+    GobType::Slice(&GobType::Struct("connectionSummary", &CONNECTION_FIELDS));
 
 /// Encodes the payload of a topology message.
 #[must_use]
@@ -122,7 +128,7 @@ pub fn encode_topology<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> 
     let mut encoder = Encoder::new();
     for peer in peers {
         encoder.encode_with(&PEER, |out| {
-            Fields::new(out)
+            StructEncoder::new(out)
                 .bytes(&peer.name.to_bytes())
                 .bytes(peer.nickname.as_bytes())
                 .uint(peer.uid)
@@ -137,7 +143,7 @@ pub fn encode_topology<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> 
             for connection in &peer.connections {
                 let ipv6 = ipv6_address::encode(connection);
                 let address = ipv6.as_ref().unwrap_or(&connection.remote_addr);
-                Fields::new(out)
+                StructEncoder::new(out)
                     .bytes(&connection.name.to_bytes())
                     .bytes(address.as_bytes())
                     .bool(connection.outbound && ipv6.is_none())
@@ -152,9 +158,9 @@ pub fn encode_topology<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> 
 
 /// Decodes the payload of a topology message (wire.md 4.2.3 step 1).
 ///
-/// Peers and connections whose name is zero or not six bytes long are skipped and counted in `skipped`: Weave Net
-/// relays them, so they must not end the connection. If the payload ends before a peer's list of connections, that peer
-/// is ignored. Any other deviation is an error.
+/// Peers and connections whose name is zero or not six bytes long are skipped and counted in
+/// `skipped`: Weave Net relays them, so they must not end the connection. If the payload ends
+/// before a peer's list of connections, that peer is ignored. Any other deviation is an error.
 pub(crate) fn decode_topology(
     payload: &[u8],
     skipped: &mut u64,
@@ -197,7 +203,7 @@ pub(crate) fn decode_topology(
 }
 
 /// Returns `None` if the name is invalid.
-fn decode_connection(value: &Value<'_>) -> Result<Option<ConnectionSummary>, GobError> {
+fn decode_connection(value: &GobValue<'_>) -> Result<Option<ConnectionSummary>, GobError> {
     let Some(name) = PeerName::from_bytes(value.bytes("NameByte")?) else {
         return Ok(None);
     };

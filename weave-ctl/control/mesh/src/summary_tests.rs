@@ -1,4 +1,5 @@
-//! Tests of topology payloads: examples, captures of Weave Net, and comparison with the general gob encoder.
+//! Tests of topology payloads: examples, captures of Weave Net, and comparison with the general gob
+//! encoder.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -10,8 +11,8 @@ use weave_testkit::capture;
 use weave_testkit::damage::damage;
 use weave_testkit::vector;
 
-use super::super::gob::{MAX_VALUES, Value};
-use super::super::message::{MAX_BODY, Message};
+use super::super::gob::{GobValue, MAX_VALUES};
+use super::super::message::{MAX_BODY, MeshMessage};
 use super::*;
 
 /// Encodes like [`encode_topology`], but with the general encoder.
@@ -20,38 +21,38 @@ fn encode_by_values<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> Vec
     for peer in peers {
         encoder.encode(
             &PEER,
-            &Value::Struct(vec![
+            &GobValue::Struct(vec![
                 ("NameByte", name_value(peer.name)),
-                ("NickName", Value::String(peer.nickname.as_str().into())),
-                ("UID", Value::Uint(peer.uid)),
-                ("Version", Value::Uint(peer.version)),
+                ("NickName", GobValue::String(peer.nickname.as_str().into())),
+                ("UID", GobValue::Uint(peer.uid)),
+                ("Version", GobValue::Uint(peer.version)),
                 (
                     "ShortID",
-                    Value::Uint(peer.short_id.map_or(0, |id| id.get().into())),
+                    GobValue::Uint(peer.short_id.map_or(0, |id| id.get().into())),
                 ),
-                ("HasShortID", Value::Bool(peer.short_id.is_some())),
+                ("HasShortID", GobValue::Bool(peer.short_id.is_some())),
             ]),
         );
 
         let connections = peer.connections.iter().map(|connection| {
-            Value::Struct(vec![
+            GobValue::Struct(vec![
                 ("NameByte", name_value(connection.name)),
                 (
                     "RemoteTCPAddr",
-                    Value::String(connection.remote_addr.as_str().into()),
+                    GobValue::String(connection.remote_addr.as_str().into()),
                 ),
-                ("Outbound", Value::Bool(connection.outbound)),
-                ("Established", Value::Bool(connection.established)),
+                ("Outbound", GobValue::Bool(connection.outbound)),
+                ("Established", GobValue::Bool(connection.established)),
             ])
         });
-        encoder.encode(&CONNECTIONS, &Value::Slice(connections.collect()));
+        encoder.encode(&CONNECTIONS, &GobValue::Slice(connections.collect()));
     }
 
     encoder.finish()
 }
 
-fn name_value(name: PeerName) -> Value<'static> {
-    Value::Bytes(name.to_bytes().to_vec().into())
+fn name_value(name: PeerName) -> GobValue<'static> {
+    GobValue::Bytes(name.to_bytes().to_vec().into())
 }
 
 fn name(number: u64) -> PeerName {
@@ -119,17 +120,17 @@ fn a_last_summary_without_connections_is_ignored() {
 
 /// Encodes data that Weave Net may relay without validation.
 fn encode_raw(name: &[u8], connection: &[u8], short_id: u64) -> Vec<u8> {
-    let bytes = |name: &[u8]| ("NameByte", Value::Bytes(name.to_vec().into()));
+    let bytes = |name: &[u8]| ("NameByte", GobValue::Bytes(name.to_vec().into()));
     let mut encoder = Encoder::new();
     let fields = vec![
         bytes(name),
-        ("ShortID", Value::Uint(short_id)),
-        ("HasShortID", Value::Bool(true)),
+        ("ShortID", GobValue::Uint(short_id)),
+        ("HasShortID", GobValue::Bool(true)),
     ];
-    encoder.encode(&PEER, &Value::Struct(fields));
+    encoder.encode(&PEER, &GobValue::Struct(fields));
     encoder.encode(
         &CONNECTIONS,
-        &Value::Slice(vec![Value::Struct(vec![bytes(connection)])]),
+        &GobValue::Slice(vec![GobValue::Struct(vec![bytes(connection)])]),
     );
     encoder.finish()
 }
@@ -158,8 +159,8 @@ fn bad_names_and_short_ids_cost_only_themselves() {
 #[test]
 fn other_kinds_are_refused() {
     let mut encoder = Encoder::new();
-    encoder.encode(&Type::Uint, &Value::Uint(1));
-    encoder.encode(&Type::Uint, &Value::Uint(1));
+    encoder.encode(&GobType::Uint, &GobValue::Uint(1));
+    encoder.encode(&GobType::Uint, &GobValue::Uint(1));
     assert_eq!(
         decode_topology(&encoder.finish(), &mut 0),
         Err(GobError::WrongType("connections"))
@@ -220,8 +221,8 @@ fn captured_topologies() {
             let (header, flag, bodies) = capture::parts(stream);
             assert_eq!((header, flag), (&b"weave\x01\x02"[..], 0));
             for body in &bodies[1..] {
-                let message = Message::decode(body).unwrap().unwrap();
-                let Message::Gossip(envelope) = message else {
+                let message = MeshMessage::decode(body).unwrap().unwrap();
+                let MeshMessage::Gossip(envelope) = message else {
                     continue;
                 };
                 if envelope.channel != "topology" {
@@ -286,17 +287,17 @@ proptest! {
     }
 }
 
-/// Returns a struct type similar to the expected one: fields are reordered, missing, duplicated, unknown or
-/// of another kind.
-fn foreign_struct(rng: &mut SmallRng, fields: &[(&'static str, Type)]) -> Type {
-    static OTHERS: [Type; 9] = [
-        Type::Bool,
-        Type::Int,
-        Type::Uint,
-        Type::Bytes,
-        Type::String,
-        Type::Slice(&Type::Uint),
-        Type::Map(&Type::Uint, &Type::String),
+/// Returns a struct type similar to the expected one: fields are reordered, missing, duplicated,
+/// unknown or of another kind.
+fn foreign_struct(rng: &mut SmallRng, fields: &[(&'static str, GobType)]) -> GobType {
+    static OTHERS: [GobType; 9] = [
+        GobType::Bool,
+        GobType::Int,
+        GobType::Uint,
+        GobType::Bytes,
+        GobType::String,
+        GobType::Slice(&GobType::Uint),
+        GobType::Map(&GobType::Uint, &GobType::String),
         PEER,
         CONNECTIONS,
     ];
@@ -313,27 +314,31 @@ fn foreign_struct(rng: &mut SmallRng, fields: &[(&'static str, Type)]) -> Type {
         }
     }
 
-    Type::Struct("", fields.leak())
+    GobType::Struct("", fields.leak())
 }
 
-fn put_random(out: &mut Vec<u8>, ty: &Type, rng: &mut SmallRng) {
+fn put_random(out: &mut Vec<u8>, ty: &GobType, rng: &mut SmallRng) {
     match ty {
-        Type::Bool => out.push(rng.random_range(0..3)),
-        Type::Int | Type::Uint => put_uint(out, rng.random::<u64>() >> rng.random_range(0..64)),
-        Type::Bytes if rng.random_range(0..8) > 0 => out.extend([6, 2, 0, 0, 0, 0, rng.random()]),
-        Type::Bytes | Type::String => {
+        GobType::Bool => out.push(rng.random_range(0..3)),
+        GobType::Int | GobType::Uint => {
+            put_uint(out, rng.random::<u64>() >> rng.random_range(0..64))
+        }
+        GobType::Bytes if rng.random_range(0..8) > 0 => {
+            out.extend([6, 2, 0, 0, 0, 0, rng.random()])
+        }
+        GobType::Bytes | GobType::String => {
             let length = rng.random_range(0..9);
             out.push(length);
             out.extend((0..length).map(|_| rng.random_range(b'a'..=0x80)));
         }
-        Type::Slice(element) => {
+        GobType::Slice(element) => {
             let count = rng.random_range(0..4);
             out.push(count);
             for _ in 0..count {
                 put_random(out, element, rng);
             }
         }
-        Type::Map(key, element) => {
+        GobType::Map(key, element) => {
             let count = rng.random_range(0..3);
             out.push(count);
             for _ in 0..count {
@@ -341,7 +346,7 @@ fn put_random(out: &mut Vec<u8>, ty: &Type, rng: &mut SmallRng) {
                 put_random(out, element, rng);
             }
         }
-        Type::Struct(_, fields) => {
+        GobType::Struct(_, fields) => {
             let mut delta = 0;
             for (_, ty) in *fields {
                 delta += 1;
@@ -367,12 +372,12 @@ fn foreign_and_damaged_streams_decode_or_fail() {
         let mut encoder = Encoder::new();
         for _ in 0..rng.random_range(1..4) {
             let peer = foreign_struct(&mut rng, &PEER_FIELDS);
-            let connection: &Type =
+            let connection: &GobType =
                 Box::leak(Box::new(foreign_struct(&mut rng, &CONNECTION_FIELDS)));
             for _ in 0..rng.random_range(1..3) {
                 for (ty, other) in [
-                    (&peer, Type::Uint),
-                    (&Type::Slice(connection), Type::Slice(&Type::Uint)),
+                    (&peer, GobType::Uint),
+                    (&GobType::Slice(connection), GobType::Slice(&GobType::Uint)),
                 ] {
                     let ty = if rng.random_range(0..40) == 0 {
                         &other

@@ -1,10 +1,10 @@
-//! Dial targets and their retry schedule (wire.md 5). A *direct peer* is one that the user has named; other targets
-//! come from the topology or from the address book.
+//! Dial targets and their retry schedule (wire.md 5). A *direct peer* is one that the user has
+//! named; other targets come from the topology or from the address book.
 //!
 //! # States
-//! A target is *waiting* until its attempt is due, *attempting* during the dial and the handshake, and
-//! *connected* once admitted. When the attempt or the connection ends, it waits again. A direct peer that
-//! needs no dialling is *suspended*; any other such target is dropped.
+//! A target is *waiting* until its attempt is due, *attempting* during the dial and the handshake,
+//! and *connected* once admitted. When the attempt or the connection ends, it waits again. A direct
+//! peer that needs no dialling is *suspended*; any other such target is dropped.
 //!
 //! # Invariants
 //! - A target that is attempting or connected is not dialled.
@@ -25,10 +25,10 @@ use weave_types::name::PeerName;
 pub use weave_types::socket_address::canonical;
 use weave_types::socket_address::with_port;
 
-pub use self::extra_attempts::Effort;
+pub use self::extra_attempts::DialEffort;
 use super::name_resolution::PendingLookups;
 use super::neighbours::MIN_NEIGHBOURS;
-use super::token_bucket::{Rate, TokenBucket};
+use super::token_bucket::{RefillRate, TokenBucket};
 
 /// First interval between two attempts. Random jitter is added to all intervals.
 pub(crate) const FIRST_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,8 +36,9 @@ pub(crate) const FIRST_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const LONGEST_INTERVAL: Duration = Duration::from_secs(6 * 60);
 /// Longest interval for a remembered peer that is unreachable while other peers are connected.
 const LONGEST_REMEMBERED_INTERVAL: Duration = Duration::from_secs(3600);
-/// Longest interval for a direct peer that accepts no TCP connection while this peer is alone. Behind NAT, no other peer
-/// can end that state. It grows by a second for each direct peer, which limits the rate of attempts.
+/// Longest interval for a direct peer that accepts no TCP connection while this peer is alone.
+/// Behind NAT, no other peer can end that state. It grows by a second for each direct peer, which
+/// limits the rate of attempts.
 const LONGEST_LONELY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two resets of the retry intervals because of network changes.
 const RETRY_SOON_INTERVAL: Duration = Duration::from_secs(10);
@@ -45,10 +46,11 @@ const RETRY_SOON_INTERVAL: Duration = Duration::from_secs(10);
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// Maximum number of targets, apart from direct peers.
 pub(crate) const MAX_DISCOVERED: usize = 4096;
-/// Maximum number of simultaneous attempts to discovered addresses, so that gossip cannot cause a flood of
-/// connections.
+/// Maximum number of simultaneous attempts to discovered addresses, so that gossip cannot cause a
+/// flood of connections.
 const MAX_ATTEMPTS: usize = 128;
-/// Replaces [`MAX_ATTEMPTS`] when only the reserve of the connection limit is left, which lost peers may use.
+/// Replaces [`MAX_ATTEMPTS`] when only the reserve of the connection limit is left, which lost
+/// peers may use.
 const MAX_RESERVE_ATTEMPTS: usize = 2;
 
 /// Fate of a connection whose handshake has succeeded.
@@ -71,23 +73,23 @@ pub struct ResolvedPeer {
     pub port_given: bool,
 }
 
-/// Rate at which addresses learnt from other peers are dialled while nobody has answered there. An answer refunds the
-/// token, so the limit does not slow down joining a large cluster.
-const DIAL_RATE: Rate = Rate {
+/// Rate at which addresses learnt from other peers are dialled while nobody has answered there. An
+/// answer refunds the token, so the limit does not slow down joining a large cluster.
+const DIAL_RATE: RefillRate = RefillRate {
     burst: 2 * MAX_ATTEMPTS as u32,
     every: Duration::from_millis(500),
 };
 
 /// Address families in which a host can reach other hosts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Families {
+pub struct HostAddressFamilies {
     pub ipv4: bool,
     pub ipv6: bool,
 }
 
-impl Families {
-    /// Returns whether the host has only the family that `addr` does not belong to. A host without any family is still
-    /// being configured, and excludes nothing.
+impl HostAddressFamilies {
+    /// Returns whether the host has only the family that `addr` does not belong to. A host without
+    /// any family is still being configured, and excludes nothing.
     fn excludes(self, addr: SocketAddr) -> bool {
         self.ipv4 != self.ipv6 && self.ipv4 != addr.is_ipv4()
     }
@@ -95,7 +97,7 @@ impl Families {
 
 /// State of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum TargetState {
     /// Waiting for the next attempt.
     Waiting,
     /// Dialling, or performing the handshake.
@@ -108,8 +110,8 @@ pub(crate) enum State {
 
 /// Address to connect to.
 #[derive(Debug, Clone)]
-pub(crate) struct Target {
-    pub(crate) state: State,
+pub(crate) struct DialTarget {
+    pub(crate) state: TargetState,
     /// Reason why the latest attempt or connection ended.
     pub(crate) error: Option<ConnectionError>,
     /// Time of the next attempt, or scheduled time of the latest one; `None` for never.
@@ -120,26 +122,26 @@ pub(crate) struct Target {
     answered: Option<PeerName>,
     /// End of the latest attempt; `None` before the first one, and after a stable connection.
     ended: Option<AttemptEnd>,
-    effort: Effort,
+    effort: DialEffort,
 }
 
-impl Target {
+impl DialTarget {
     fn new(now: Now) -> Self {
         Self {
-            state: State::Waiting,
+            state: TargetState::Waiting,
             error: None,
             try_at: Some(now),
             interval: FIRST_INTERVAL,
             longest: LONGEST_INTERVAL,
             answered: None,
             ended: None,
-            effort: Effort::Full,
+            effort: DialEffort::Full,
         }
     }
 
     /// Returns whether the target is neither being dialled nor connected.
     fn is_idle(&self) -> bool {
-        matches!(self.state, State::Waiting | State::Suspended)
+        matches!(self.state, TargetState::Waiting | TargetState::Suspended)
     }
 
     /// Returns whether the time of the next attempt has come.
@@ -149,12 +151,12 @@ impl Target {
 
     /// Returns whether the first attempt has had no outcome yet.
     fn is_untried(&self) -> bool {
-        self.answered.is_none() && self.error.is_none() && self.state != State::Suspended
+        self.answered.is_none() && self.error.is_none() && self.state != TargetState::Suspended
     }
 
     /// Returns whether the target is still being tried and has never answered.
     fn is_unreached(&self) -> bool {
-        self.answered.is_none() && self.state != State::Suspended && self.try_at.is_some()
+        self.answered.is_none() && self.state != TargetState::Suspended && self.try_at.is_some()
     }
 
     fn retry_now(&mut self, now: Now) {
@@ -196,28 +198,30 @@ pub(crate) enum AttemptEnd {
 
 /// List of dial targets; decides which to dial, and when.
 #[derive(Debug)]
-pub(crate) struct Targets {
+pub(crate) struct DialTargets {
     port: u16,
     limit: usize,
     direct: Vec<ResolvedPeer>,
     /// Direct peers whose names are not resolved yet.
     pub(super) unresolved: PendingLookups,
-    targets: BTreeMap<SocketAddr, Target>,
+    targets: BTreeMap<SocketAddr, DialTarget>,
     dials: TokenBucket,
     /// Former addresses of peers that are unreachable.
     remembered: BTreeSet<SocketAddr>,
     /// Whether this peer has no connection.
     is_alone: bool,
     retried_at: Option<Now>,
-    /// Address families of this host. Direct peers are dialled in any case, so that the user sees the error.
-    pub(super) families: Families,
+    /// Address families of this host. Direct peers are dialled in any case, so that the user sees
+    /// the error.
+    pub(super) families: HostAddressFamilies,
     /// Direct peers that a partial mesh dials only if they are also discovered or remembered.
     pub(super) resting: BTreeSet<SocketAddr>,
-    /// Whether direct peers are dialled a few at a time, because there are too many for a full mesh.
+    /// Whether direct peers are dialled a few at a time, because there are too many for a full
+    /// mesh.
     pub(super) is_pacing_direct: bool,
 }
 
-impl Targets {
+impl DialTargets {
     /// `port` is the local port; `limit` is the maximum number of connections, 0 for no limit.
     #[must_use]
     pub(crate) fn new(port: u16, limit: usize) -> Self {
@@ -231,7 +235,7 @@ impl Targets {
             remembered: BTreeSet::new(),
             is_alone: false,
             retried_at: None,
-            families: Families::default(),
+            families: HostAddressFamilies::default(),
             resting: BTreeSet::new(),
             is_pacing_direct: false,
         }
@@ -273,7 +277,7 @@ impl Targets {
         let mut known = self
             .direct_addresses()
             .chain(self.remembered.iter().copied());
-        known.any(|addr| self.targets.get(&addr).is_some_and(Target::is_untried))
+        known.any(|addr| self.targets.get(&addr).is_some_and(DialTarget::is_untried))
             || self.unresolved.iter().any(|lookup| lookup.error.is_none())
     }
 
@@ -284,11 +288,12 @@ impl Targets {
             .direct
             .iter()
             .map(|d| self.targets.get(&self.address(d)));
-        direct.any(|target| target.is_some_and(Target::is_unreached))
+        direct.any(|target| target.is_some_and(DialTarget::is_unreached))
             || self.unresolved.iter().next().is_some()
     }
 
-    /// Returns whether this is the address of a direct peer. Any peer may answer there, even an unknown one.
+    /// Returns whether this is the address of a direct peer. Any peer may answer there, even an
+    /// unknown one.
     #[must_use]
     pub(crate) fn is_direct(&self, addr: SocketAddr) -> bool {
         self.direct.iter().any(|d| self.address(d) == addr)
@@ -300,7 +305,7 @@ impl Targets {
     }
 
     /// All targets.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (SocketAddr, &Target)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SocketAddr, &DialTarget)> {
         self.targets.iter().map(|(addr, target)| (*addr, target))
     }
 
@@ -319,7 +324,7 @@ impl Targets {
             if let Some(target) = self.targets.get_mut(&self.address(&peer)) {
                 target.retry_now(now);
                 // A connected peer will not answer again, and would count as unreached.
-                if target.state != State::Connected {
+                if target.state != TargetState::Connected {
                     target.answered = None;
                 }
             }
@@ -336,8 +341,8 @@ impl Targets {
         }
     }
 
-    /// Sets the former addresses of peers that are unreachable. They are retried at longer intervals unless
-    /// this peer has no connection.
+    /// Sets the former addresses of peers that are unreachable. They are retried at longer
+    /// intervals unless this peer has no connection.
     pub(crate) fn remember(
         &mut self,
         now: Now,
@@ -386,7 +391,7 @@ impl Targets {
             .filter(|target| target.try_at.is_some())
         {
             match target.state {
-                State::Waiting => target.retry_now(now),
+                TargetState::Waiting => target.retry_now(now),
                 // A running attempt may still fail because of the old network state.
                 _ => target.interval = FIRST_INTERVAL,
             }
@@ -429,12 +434,13 @@ impl Targets {
             if target.answered.replace(by).is_none() {
                 self.dials.give_back(DIAL_RATE);
             }
-            // A connection's age counts from the scheduled time. A poll happens earlier than that, so the schedule is reset.
-            if target.effort == Effort::Brief {
+            // A connection's age counts from the scheduled time. A poll happens earlier than that,
+            // so the schedule is reset.
+            if target.effort == DialEffort::Brief {
                 target.retry_now(now);
             }
             if admission == Admission::Admitted {
-                target.state = State::Connected;
+                target.state = TargetState::Connected;
                 target.error = None;
             }
         }
@@ -443,10 +449,10 @@ impl Targets {
     /// Records that both ends have agreed to close the connection to a target.
     pub(crate) fn record_release(&mut self, now: Now, addr: SocketAddr) {
         if let Some(target) = self.targets.get_mut(&addr) {
-            *target = Target {
-                state: State::Suspended,
+            *target = DialTarget {
+                state: TargetState::Suspended,
                 answered: target.answered,
-                ..Target::new(now)
+                ..DialTarget::new(now)
             };
         }
     }
@@ -465,11 +471,12 @@ impl Targets {
             return;
         };
 
-        target.state = State::Waiting;
+        target.state = TargetState::Waiting;
         target.ended = Some(how);
-        let effort = std::mem::replace(&mut target.effort, Effort::Full);
-        if effort == Effort::Brief && how == AttemptEnd::Unanswered {
-            // An unanswered poll changes neither the schedule nor the error of an earlier attempt with the full timeout.
+        let effort = std::mem::replace(&mut target.effort, DialEffort::Full);
+        if effort == DialEffort::Brief && how == AttemptEnd::Unanswered {
+            // An unanswered poll changes neither the schedule nor the error of an earlier attempt
+            // with the full timeout.
             target.error.get_or_insert(error);
             return;
         }
@@ -496,7 +503,8 @@ impl Targets {
         }
     }
 
-    /// Updates all targets and returns those to dial now. `discovered` are addresses from the topology.
+    /// Updates all targets and returns those to dial now. `discovered` are addresses from the
+    /// topology.
     pub(crate) fn refresh(
         &mut self,
         now: Now,
@@ -505,7 +513,8 @@ impl Targets {
         rng: &mut SmallRng,
     ) -> Vec<SocketAddr> {
         let connected: BTreeSet<SocketAddr> = links.iter().map(|l| l.addr).collect();
-        // A quarter of the limit stays free, so that a new peer that knows only this one can still join.
+        // A quarter of the limit stays free, so that a new peer that knows only this one can still
+        // join.
         let room = self.room(links.len());
         let mut valid = if room > 0 {
             discovered
@@ -527,7 +536,7 @@ impl Targets {
         for addr in &valid {
             let has_room = self.targets.len() < MAX_DISCOVERED || direct.contains(addr);
             if has_room && !self.targets.contains_key(addr) {
-                self.targets.insert(*addr, Target::new(now));
+                self.targets.insert(*addr, DialTarget::new(now));
             }
         }
 
@@ -542,13 +551,14 @@ impl Targets {
                 continue;
             }
             if !valid.contains(addr) {
-                target.state = State::Suspended;
+                target.state = TargetState::Suspended;
                 continue;
             }
 
-            target.state = State::Waiting;
+            target.state = TargetState::Waiting;
             if target.is_due(now) {
-                // A lost peer is dialled even at the limit, or a partition would last. Admission makes room for it.
+                // A lost peer is dialled even at the limit, or a partition would last. Admission
+                // makes room for it.
                 if self.limit > 0 && links.len() >= self.limit && !self.remembered.contains(addr) {
                     target.error = Some(limit_reached(self.limit));
                     target.back_off(now, rng);
@@ -559,7 +569,7 @@ impl Targets {
                 {
                     target.try_at = Some(now + FIRST_INTERVAL);
                 } else {
-                    target.state = State::Attempting;
+                    target.state = TargetState::Attempting;
                     dial.push(*addr);
                 }
             }
@@ -568,7 +578,8 @@ impl Targets {
         dial
     }
 
-    /// Chooses which of the `valid` targets that are due to dial now, within the limit on simultaneous attempts.
+    /// Chooses which of the `valid` targets that are due to dial now, within the limit on
+    /// simultaneous attempts.
     fn choose_due_targets(
         &self,
         now: Now,
@@ -580,8 +591,9 @@ impl Targets {
         let attempts = self
             .targets
             .values()
-            .filter(|t| t.state == State::Attempting);
-        // Only half of the room is used, because about as many peers dial this one as it dials itself.
+            .filter(|t| t.state == TargetState::Attempting);
+        // Only half of the room is used, because about as many peers dial this one as it dials
+        // itself.
         let max_attempts = match room {
             0 => MAX_RESERVE_ATTEMPTS,
             _ => MAX_ATTEMPTS.min(room.div_ceil(2)),
@@ -620,7 +632,7 @@ impl Targets {
     pub(crate) fn next_try(&self) -> Option<Now> {
         self.targets
             .values()
-            .filter(|t| t.state == State::Waiting)
+            .filter(|t| t.state == TargetState::Waiting)
             .filter_map(|t| t.try_at)
             .chain(self.unresolved.next())
             .min()
@@ -644,9 +656,10 @@ impl Targets {
         let answered = self.targets.get(&addr).and_then(|t| t.answered);
 
         !links.iter().any(|link| {
-            // Unlike in Weave Net, a peer that has dialled this one is not dialled in turn, which would
-            // only repeat the tie-break between duplicate connections for ever (wire.md 2.8).
-            // Behind NAT, the peer that has dialled may differ from the one that answers at the address.
+            // Unlike in Weave Net, a peer that has dialled this one is not dialled in turn, which
+            // would only repeat the tie-break between duplicate connections for ever (wire.md 2.8).
+            // Behind NAT, the peer that has dialled may differ from the one that answers at the
+            // address.
             let is_same_peer = answered.map_or(!peer.port_given, |name| name == link.remote);
             let has_dialled_us = !link.outbound && link.addr.ip() == addr.ip() && is_same_peer;
 
@@ -655,8 +668,8 @@ impl Targets {
         })
     }
 
-    /// Ports known to be used by peers of this cluster: the local one, those of direct peers, and those where
-    /// peers have answered.
+    /// Ports known to be used by peers of this cluster: the local one, those of direct peers, and
+    /// those where peers have answered.
     #[must_use]
     pub(crate) fn ports(&self, links: &[OpenConnection]) -> BTreeSet<u16> {
         let direct = self.direct.iter().map(|d| self.address(d).port());
@@ -674,9 +687,9 @@ pub(crate) fn limit_reached(limit: usize) -> ConnectionError {
     )
 }
 
-/// Address at which a peer connected to another peer can be dialled (wire.md 5.1). Only plausible addresses
-/// are accepted, or other peers could make this one connect to anything: neither loopback nor link-local
-/// addresses, which mean something else on each host, and only known ports.
+/// Address at which a peer connected to another peer can be dialled (wire.md 5.1). Only plausible
+/// addresses are accepted, or other peers could make this one connect to anything: neither loopback
+/// nor link-local addresses, which mean something else on each host, and only known ports.
 #[must_use]
 pub(crate) fn dialable_address(
     recorded: &str,

@@ -45,18 +45,18 @@ fn link(text: &str, outbound: bool, remote: u64) -> OpenConnection {
     }
 }
 
-struct World {
-    targets: Targets,
+struct TargetsFixture {
+    targets: DialTargets,
     rng: SmallRng,
     links: Vec<OpenConnection>,
     found: Vec<&'static str>,
 }
 
-impl World {
+impl TargetsFixture {
     fn new(limit: usize) -> Self {
         let rng = SmallRng::seed_from_u64(7);
         Self {
-            targets: Targets::new(PORT, limit),
+            targets: DialTargets::new(PORT, limit),
             rng,
             links: Vec::new(),
             found: Vec::new(),
@@ -91,14 +91,14 @@ impl World {
         );
     }
 
-    fn state(&self, text: &str) -> Option<State> {
+    fn state(&self, text: &str) -> Option<TargetState> {
         self.targets.targets.get(&addr(text)).map(|t| t.state)
     }
 }
 
 #[test]
 fn a_direct_peer_without_a_port_uses_the_local_port() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     world.connect(0, &["10.0.0.1", "10.0.0.2:7000", "::1"]);
     assert_eq!(
         world.dials(0),
@@ -115,7 +115,7 @@ fn a_direct_peer_without_a_port_uses_the_local_port() {
 
 #[test]
 fn an_inbound_connection_satisfies_a_direct_peer_without_a_port() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     world.links.push(link("10.0.0.1:40000", false, 1));
     world.connect(0, &["10.0.0.1", "10.0.0.1:6784"]);
     assert_eq!(
@@ -129,7 +129,7 @@ fn an_inbound_connection_satisfies_a_direct_peer_without_a_port() {
         .record_answer(at(0), addr("10.0.0.1:6784"), peer(1), Admission::Refused);
     world.fails(at(1), "10.0.0.1:6784", AttemptEnd::Failed);
     assert_eq!(world.dials(100), [""; 0], "it was the same peer");
-    assert_eq!(world.state("10.0.0.1:6784"), Some(State::Suspended));
+    assert_eq!(world.state("10.0.0.1:6784"), Some(TargetState::Suspended));
 
     world.links.clear();
     assert_eq!(world.dials(100), ["10.0.0.1:6783", "10.0.0.1:6784"]);
@@ -137,13 +137,13 @@ fn an_inbound_connection_satisfies_a_direct_peer_without_a_port() {
 
 #[test]
 fn discovered_addresses_are_added_and_removed() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     world.found = vec!["10.0.0.1:6783", "10.0.0.2:6783"];
     world.links.push(link("10.0.0.2:6783", true, 2));
     assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
 
     world.fails(at(0), "10.0.0.1:6783", AttemptEnd::Failed);
-    assert_eq!(world.state("10.0.0.1:6783"), Some(State::Waiting));
+    assert_eq!(world.state("10.0.0.1:6783"), Some(TargetState::Waiting));
 
     world.found.clear();
     world.dials(0);
@@ -156,7 +156,7 @@ fn discovered_addresses_are_added_and_removed() {
 
 #[test]
 fn retry_intervals_grow() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     world.connect(0, &["10.0.0.1"]);
     let mut now = at(0);
     let mut interval = FIRST_INTERVAL;
@@ -187,13 +187,13 @@ fn retry_intervals_grow() {
 
 #[test]
 fn only_a_stable_connection_resets_the_backoff() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     world.connect(0, &["10.0.0.1"]);
     world.dials(0);
     world
         .targets
         .record_answer(at(0), addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
-    assert_eq!(world.state("10.0.0.1:6783"), Some(State::Connected));
+    assert_eq!(world.state("10.0.0.1:6783"), Some(TargetState::Connected));
 
     world.fails(at(5), "10.0.0.1:6783", AttemptEnd::Lost);
     assert_ne!(world.targets.next_try(), Some(at(5)), "not more than 5 s");
@@ -209,7 +209,7 @@ fn only_a_stable_connection_resets_the_backoff() {
 
 #[test]
 fn hopeless_targets_are_not_retried_until_added_again() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     world.connect(0, &["10.0.0.1", "10.0.0.2"]);
     world.dials(0);
     world.fails(at(0), "10.0.0.1:6783", AttemptEnd::Permanent);
@@ -226,7 +226,7 @@ fn hopeless_targets_are_not_retried_until_added_again() {
 
 #[test]
 fn forget_and_replace() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     world.connect(0, &["10.0.0.1", "10.0.0.2"]);
     world.dials(0);
 
@@ -252,7 +252,7 @@ fn forget_and_replace() {
 
 #[test]
 fn the_limit_is_checked_before_dialling() {
-    let mut world = World::new(1);
+    let mut world = TargetsFixture::new(1);
     world.links.push(link("10.0.0.9:6783", true, 9));
     world.connect(0, &["10.0.0.1"]);
     assert_eq!(world.dials(0), [""; 0]);
@@ -266,7 +266,7 @@ fn the_limit_is_checked_before_dialling() {
 
 #[test]
 fn the_number_of_discovered_targets_is_limited() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     let found: BTreeSet<SocketAddr> = (0..10_000_u32)
         .map(|n| SocketAddr::from(((n + (10 << 24)).to_be_bytes(), 1)))
         .collect();
@@ -332,7 +332,7 @@ fn implausible_addresses_from_the_topology_are_ignored() {
 
 #[test]
 fn a_direct_peer_is_dialled_at_its_new_address() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     let named = |ip: &str| ResolvedPeer {
         text: "host".to_owned(),
         addr: SocketAddr::new(ip.parse().unwrap(), 0),
@@ -341,7 +341,7 @@ fn a_direct_peer_is_dialled_at_its_new_address() {
 
     world.targets.connect(at(0), vec![named("10.0.0.1")]);
     assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
-    let texts = |world: &World, text: &str| world.targets.direct_at(addr(text)).count();
+    let texts = |world: &TargetsFixture, text: &str| world.targets.direct_at(addr(text)).count();
     assert_eq!(
         (
             texts(&world, "10.0.0.1:6783"),
@@ -368,7 +368,7 @@ fn a_direct_peer_is_dialled_at_its_new_address() {
 /// Nothing answers at the addresses that an attacker invents.
 #[test]
 fn dials_to_discovered_addresses_are_rate_limited() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     let mut dialled = 0;
     for second in 0..600 {
         let found = (0..256_u32)
@@ -397,7 +397,7 @@ fn dials_to_discovered_addresses_are_rate_limited() {
 
 #[test]
 fn a_connected_peer_that_is_given_again_is_not_missing() {
-    let mut world = World::new(0);
+    let mut world = TargetsFixture::new(0);
     world.connect(0, &["10.0.0.1"]);
     assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
     world

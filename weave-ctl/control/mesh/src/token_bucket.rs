@@ -6,7 +6,7 @@ use weave_types::Now;
 
 /// Refill rate of a [`TokenBucket`].
 #[derive(Debug, Clone, Copy)]
-pub struct Rate {
+pub struct RefillRate {
     /// Number of tokens in a full bucket.
     pub burst: u32,
     /// Time after which one token is added.
@@ -15,15 +15,16 @@ pub struct Rate {
 
 /// Limit of messages relayed for one neighbour (wire.md 12.13).
 ///
-/// Gossip has no hop limit. If topologies disagree, a message may circulate, and only this limit keeps it from
-/// filling every connection.
-pub(crate) const RELAY_RATE: Rate = Rate {
+/// Gossip has no hop limit. If topologies disagree, a message may circulate, and only this limit
+/// keeps it from filling every connection.
+pub(crate) const RELAY_RATE: RefillRate = RefillRate {
     burst: 2000,
     every: Duration::from_millis(5),
 };
 
-/// The same for unicasts about paths: five probes and five replies a second for each of 200 peers, and their key exchanges.
-pub(crate) const PATHS_RELAY_RATE: Rate = Rate {
+/// The same for unicasts about paths: five probes and five replies a second for each of 200 peers,
+/// and their key exchanges.
+pub(crate) const PATHS_RELAY_RATE: RefillRate = RefillRate {
     burst: 2000,
     every: Duration::from_micros(400),
 };
@@ -42,7 +43,7 @@ impl TokenBucket {
     }
 
     /// Takes a token; returns false if the bucket is empty. All calls must use the same rate.
-    pub fn take(&mut self, now: Now, rate: Rate) -> bool {
+    pub fn take(&mut self, now: Now, rate: RefillRate) -> bool {
         let full_at = self.full_at.max(now) + rate.every;
         let taken = full_at <= now + rate.every * rate.burst;
         if taken {
@@ -52,7 +53,7 @@ impl TokenBucket {
     }
 
     /// Puts a token back into the bucket.
-    pub(crate) fn give_back(&mut self, rate: Rate) {
+    pub(crate) fn give_back(&mut self, rate: RefillRate) {
         self.full_at = self.full_at.saturating_sub(rate.every);
     }
 

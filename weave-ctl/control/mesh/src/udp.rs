@@ -1,12 +1,14 @@
-//! When to open and close connections over UDP, which join peers behind different NATs (wire.md 14.8).
+//! When to open and close connections over UDP, which join peers behind different NATs (wire.md
+//! 14.8).
 //!
 //! # States
-//! A peer in the topology is dialled at its *direct address*, where it answers probes. The address of a working connection is
-//! *saved*, and is tried while the peer is not in the topology.
+//! A peer in the topology is dialled at its *direct address*, where it answers probes. The address
+//! of a working connection is *saved*, and is tried while the peer is not in the topology.
 //!
 //! # Invariants
 //! - At most one dial to an address is in progress.
-//! - Nothing reaches a saved address while a host that could coordinate hole punching is in the topology.
+//! - Nothing reaches a saved address while a host that could coordinate hole punching is in the
+//!   topology.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,10 +20,11 @@ use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
 use super::ConnId;
-use super::core::{Call, Mesh, Output};
+use super::core::{Mesh, MeshCall, MeshOutput};
 use super::peers::MAX_PEERS;
 
-/// Address under which a connection over UDP appears in the topology. It is no socket address, so nobody dials it.
+/// Address under which a connection over UDP appears in the topology. It is no socket address, so
+/// nobody dials it.
 pub const TOPOLOGY_ADDRESS: &str = "udp";
 /// Time that TCP gets before the peer with the lower name dials.
 const DIAL_DELAY: Duration = Duration::from_secs(2);
@@ -36,25 +39,28 @@ const SEARCH_DELAY: Duration = Duration::from_millis(500);
 /// Interval between attempts at a saved address, during [`FAST_SEARCH`].
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 const FAST_SEARCH: Duration = Duration::from_secs(60);
-/// Interval between later attempts, in seconds. They follow the wall clock, so that both ends keep in step.
+/// Interval between later attempts, in seconds. They follow the wall clock, so that both ends keep
+/// in step.
 const STEP: i64 = 5;
 /// Interval at which the NAT is opened while a coordinator is there, in seconds.
 const OPEN_STEP: i64 = 20;
 /// Time for which one end dials and the other only opens its NAT, in seconds. Then they swap.
 const TURN: i64 = 50;
-/// Part of its turn for which the dialling end may stay silent, in seconds. That frees its port if an early datagram has
-/// occupied it in a Linux router, which takes 30 s.
+/// Part of its turn for which the dialling end may stay silent, in seconds. That frees its port if
+/// an early datagram has occupied it in a Linux router, which takes 30 s.
 const SILENCE: i64 = 40;
-/// Time for which a host that has started since the last connection is silent in each turn. Afterwards its port is free, and
-/// its own datagrams keep it.
+/// Time for which a host that has started since the last connection is silent in each turn.
+/// Afterwards its port is free, and its own datagrams keep it.
 const SILENT_AFTER_START: Duration = Duration::from_secs(300);
-/// Other hosts have kept their port unless the router has restarted, and are silent only once in this many seconds.
+/// Other hosts have kept their port unless the router has restarted, and are silent only once in
+/// this many seconds.
 const RARE_SILENCE: i64 = 3600;
 /// Maximum number of saved addresses.
 const MAX_SAVED: usize = 256;
 /// Maximum number of coordinators of one saved address.
 const MAX_COORDINATORS: usize = 8;
-/// Resolution of the age of a saved address, in seconds. Coarse, because each change is written to disk.
+/// Resolution of the age of a saved address, in seconds. Coarse, because each change is written to
+/// disk.
 const DAY: i64 = 24 * 3600;
 /// Age at which a saved address is forgotten, in days.
 const RETENTION: i64 = 14;
@@ -74,7 +80,7 @@ pub struct SavedAddress {
 }
 
 /// Address at which a peer answers probes.
-struct Direct {
+struct DirectUdpAddress {
     address: SocketAddr,
     /// Number of dials since a connection has lasted.
     dials: u32,
@@ -82,7 +88,7 @@ struct Direct {
 }
 
 /// Attempts at the saved address of an absent peer.
-struct Search {
+struct SavedAddressSearch {
     since: Now,
     due: Now,
 }
@@ -90,12 +96,13 @@ struct Search {
 /// State of all peers that have, or may get, a connection over UDP.
 #[derive(Default)]
 pub(super) struct UdpPeers {
-    direct: BTreeMap<PeerName, Direct>,
+    direct: BTreeMap<PeerName, DirectUdpAddress>,
     saved: BTreeMap<PeerName, SavedAddress>,
     has_unsaved: bool,
-    searches: BTreeMap<PeerName, Search>,
+    searches: BTreeMap<PeerName, SavedAddressSearch>,
     dialling: BTreeSet<SocketAddr>,
-    /// Connections whose remote process has been seen in the topology. Until then, another UID there is an earlier process.
+    /// Connections whose remote process has been seen in the topology. Until then, another UID
+    /// there is an earlier process.
     published: BTreeSet<ConnId>,
     /// Time at which [`Mesh::poll_udp`] is due.
     pub(super) deadline: Option<Now>,
@@ -124,7 +131,8 @@ impl Mesh {
         }
     }
 
-    /// Returns all addresses to save for the next run, or `None` if nothing has changed since the last call.
+    /// Returns all addresses to save for the next run, or `None` if nothing has changed since the
+    /// last call.
     pub fn take_udp_addresses(&mut self) -> Option<Vec<SavedAddress>> {
         let has_unsaved = std::mem::take(&mut self.udp.has_unsaved);
         has_unsaved.then(|| self.udp.saved.values().cloned().collect())
@@ -136,7 +144,8 @@ impl Mesh {
         self.connections.get(conn).is_some_and(|c| c.is_over_udp)
     }
 
-    /// Returns whether a peer has a TCP connection. One over UDP does not end the attempts to make one.
+    /// Returns whether a peer has a TCP connection. One over UDP does not end the attempts to make
+    /// one.
     pub(super) fn has_tcp_connection(&self, peer: PeerName) -> bool {
         self.connections
             .with_peer(peer)
@@ -145,7 +154,7 @@ impl Mesh {
 
     pub(super) fn on_direct_address(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         peer: PeerName,
         address: Option<SocketAddr>,
     ) {
@@ -158,7 +167,7 @@ impl Mesh {
         if let Some(address) = address
             && self.udp.direct.len() < MAX_PEERS
         {
-            let direct = Direct {
+            let direct = DirectUdpAddress {
                 address,
                 dials: 0,
                 dial_at: None,
@@ -166,7 +175,8 @@ impl Mesh {
             self.udp.direct.insert(peer, direct);
         }
 
-        // Without a relay, the peer leaves the topology with its connection, and only the saved address is dialled.
+        // Without a relay, the peer leaves the topology with its connection, and only the saved
+        // address is dialled.
         if let Some((saved, address)) = self.udp.saved.get_mut(&peer).zip(address) {
             self.udp.has_unsaved |= saved.address != address;
             saved.address = address;
@@ -188,7 +198,7 @@ impl Mesh {
     }
 
     /// Acts on expired timers and on changes of the topology.
-    pub(super) fn poll_udp(&mut self, call: &mut Call<'_>) {
+    pub(super) fn poll_udp(&mut self, call: &mut MeshCall<'_>) {
         self.udp
             .published
             .retain(|conn| self.connections.contains(*conn));
@@ -214,7 +224,7 @@ impl Mesh {
         }
     }
 
-    fn check_udp_connection(&mut self, call: &mut Call<'_>, conn: ConnId) {
+    fn check_udp_connection(&mut self, call: &mut MeshCall<'_>, conn: ConnId) {
         let Some(connection) = self.connections.get(conn) else {
             return;
         };
@@ -228,7 +238,8 @@ impl Mesh {
         {
             self.udp.published.insert(conn);
         } else if self.udp.published.contains(&conn) {
-            // Unlike with TCP, the remote kernel does not reset the connection of a killed process, so it is closed here.
+            // Unlike with TCP, the remote kernel does not reset the connection of a killed process,
+            // so it is closed here.
             return self.close(call, conn, ConnectionError::other("the peer has restarted"));
         }
 
@@ -330,7 +341,7 @@ impl Mesh {
         is_forbidden || !self.peers.is_welcome(peer) || saved.day < unix_now / DAY - RETENTION
     }
 
-    fn try_saved_address(&mut self, call: &Call<'_>, peer: PeerName) {
+    fn try_saved_address(&mut self, call: &MeshCall<'_>, peer: PeerName) {
         let search = self.udp.searches.remove(&peer);
         let Some(saved) = self.udp.saved.get(&peer) else {
             return;
@@ -350,7 +361,7 @@ impl Mesh {
             .coordinators
             .iter()
             .any(|name| self.peers.get(*name).is_some());
-        let mut search = search.unwrap_or(Search {
+        let mut search = search.unwrap_or(SavedAddressSearch {
             since: call.now,
             due: call.now + SEARCH_DELAY,
         });
@@ -367,7 +378,7 @@ impl Mesh {
 
             // The open NAT also lets in a peer that cannot reach the coordinator.
             if has_coordinator || (!is_fast && !is_own_turn) {
-                self.out.push(Output::OpenUdp { target });
+                self.out.push(MeshOutput::OpenUdp { target });
             } else if is_fast || !is_silent {
                 self.dial_udp(target);
             }
@@ -383,7 +394,7 @@ impl Mesh {
 
     fn dial_udp(&mut self, target: SocketAddr) {
         if self.udp.dialling.insert(target) {
-            self.out.push(Output::DialUdp { target });
+            self.out.push(MeshOutput::DialUdp { target });
         }
     }
 }

@@ -1,21 +1,23 @@
-//! The names that a member of a cluster with host keys may have (control.md 2.10). Every host stores and relays all signed
-//! entries, and answers only with the authorized ones, so that the order in which entries and grants arrive does not matter.
+//! The names that a member of a cluster with host keys may have (control.md 2.10). Every host
+//! stores and relays all signed entries, and answers only with the authorized ones, so that the
+//! order in which entries and grants arrive does not matter.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_membership::members::Members;
-use weave_membership::roster::Role;
+use weave_membership::roster::HostRole;
 use weave_types::DEFAULT_NAMESPACE;
 use weave_types::address::IpNetwork;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 
-use crate::entry::{Id, NameScope};
+use crate::entry::{DnsEntryId, NameScope};
 
-/// Generic top-level domains that no project is likely to be named after. Newer ones, such as `shop`, are common project names.
+/// Generic top-level domains that no project is likely to be named after. Newer ones, such as
+/// `shop`, are common project names.
 const TOP_LEVEL_DOMAINS: [&str; 13] = [
     "arpa", "biz", "com", "corp", "edu", "gov", "info", "int", "internal", "lan", "local", "net",
     "org",
@@ -23,7 +25,7 @@ const TOP_LEVEL_DOMAINS: [&str; 13] = [
 
 /// Reason why a host's name or address is not authorized, with the grant that the host lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum NameRefusal {
     Address(IpNetwork),
     /// The name is on the default network, has dots, and is given without the local domain.
     Domain(String),
@@ -35,12 +37,13 @@ pub enum Refusal {
 
 /// Members, and the addresses that they may use.
 #[derive(Clone, Debug)]
-pub struct Authority {
+pub struct NameAuthority {
     pub members: Arc<Members>,
     pub allowed: Arc<AllowedAddresses>,
 }
 
-/// Returns whether `NAME.SUFFIX` is likely to be a name of the Internet, or of a company. `suffix` is in lower case.
+/// Returns whether `NAME.SUFFIX` is likely to be a name of the Internet, or of a company. `suffix`
+/// is in lower case.
 pub(crate) fn is_public_suffix(suffix: &str) -> bool {
     let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
     is_country || suffix.contains('.') || TOP_LEVEL_DOMAINS.contains(&suffix)
@@ -65,23 +68,23 @@ fn is_special(address: IpAddr) -> bool {
     }
 }
 
-impl Authority {
+impl NameAuthority {
     /// Checks that a host's names may lead to an address. Those of an admin may lead anywhere.
     ///
     /// # Errors
     /// If the address is not the host's.
-    pub fn check_address(&self, origin: PeerName, address: IpAddr) -> Result<(), Refusal> {
-        let host = self.members.get(origin).ok_or(Refusal::Never)?;
-        if host.role == Role::Admin {
+    pub fn check_address(&self, origin: PeerName, address: IpAddr) -> Result<(), NameRefusal> {
+        let host = self.members.get(origin).ok_or(NameRefusal::Never)?;
+        if host.role == HostRole::Admin {
             return Ok(());
         }
 
         // Not even a router that was granted 0.0.0.0/0 has these.
         if is_special(address) {
-            return Err(Refusal::Never);
+            return Err(NameRefusal::Never);
         }
         if !self.allowed.allows(origin, address.to_canonical()) {
-            return Err(Refusal::Address(address.to_canonical().into()));
+            return Err(NameRefusal::Address(address.to_canonical().into()));
         }
         Ok(())
     }
@@ -89,39 +92,40 @@ impl Authority {
     /// Checks that an entry is authorized. `domain` is the local domain.
     ///
     /// # Errors
-    /// If the entry is outside its origin's scope, could hide a name of the Internet, or leads to another's address.
-    pub fn check(&self, id: &Id, domain: &str) -> Result<(), Refusal> {
-        let host = self.members.get(id.origin()).ok_or(Refusal::Never)?;
+    /// If the entry is outside its origin's scope, could hide a name of the Internet, or leads to
+    /// another's address.
+    pub fn check(&self, id: &DnsEntryId, domain: &str) -> Result<(), NameRefusal> {
+        let host = self.members.get(id.origin()).ok_or(NameRefusal::Never)?;
         let scope = id.scope();
         // Such entries would be answered to every project.
         if scope == NameScope::WeaveNet {
-            return Err(Refusal::Never);
+            return Err(NameRefusal::Never);
         }
 
         let Some(head) = strip_domain(id.lower(), domain) else {
             // Another name would be the answer to reverse lookups.
-            if !id.lower().eq_ignore_ascii_case(domain) || host.role != Role::Admin {
-                return Err(Refusal::Never);
+            if !id.lower().eq_ignore_ascii_case(domain) || host.role != HostRole::Admin {
+                return Err(NameRefusal::Never);
             }
             return Ok(());
         };
 
         let project = scope.project().unwrap_or(DEFAULT_NAMESPACE);
         if !host.may_run(project) {
-            return Err(Refusal::Project(project.to_owned()));
+            return Err(NameRefusal::Project(project.to_owned()));
         }
         if let Some(network) = id.tags().network
             && !host.may_use_network(network.name.as_str())
         {
-            return Err(Refusal::Network(network.name.to_string()));
+            return Err(NameRefusal::Network(network.name.to_string()));
         }
 
-        // Through the search list, `example.com.weave.local` stands for `example.com`. On a named network, the lookup decides
-        // who gets such a name.
+        // Through the search list, `example.com.weave.local` stands for `example.com`. On a named
+        // network, the lookup decides who gets such a name.
         if let (None, Some((_, suffix))) = (id.tags().network, head.split_once('.')) {
             let is_full_name = scope.project() == Some(suffix) && !is_public_suffix(suffix);
             if !is_full_name && !host.may_shadow(head) {
-                return Err(Refusal::Domain(head.to_owned()));
+                return Err(NameRefusal::Domain(head.to_owned()));
             }
         }
 

@@ -1,7 +1,14 @@
-//! Containers of this host as clients of WeaveDNS: their scopes and networks, and the names on their other Docker networks.
+//! Containers of this host as clients of WeaveDNS: their scopes and networks, and the names on
+//! their other Docker networks.
 //!
-//! `Containers` stores Docker's description of each container, indexed by address, name and ID. The resolver uses it to find
-//! out which container has sent a query, and therefore which names that container may see.
+//! `Containers` stores Docker's description of each container, indexed by address, name and ID. The
+//! resolver uses it to find out which container has sent a query, and therefore which names that
+//! container may see.
+
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the DNS server compares these times with the real clock"
+)]
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -15,24 +22,24 @@ use crate::resolve::{spells, splits};
 use crate::search::SearchList;
 use crate::zone::wire;
 
-/// Time for which the names of a new interface are awaited. Docker never describes some, such as those of Swarm's load
-/// balancers.
+/// Time for which the names of a new interface are awaited. Docker never describes some, such as
+/// those of Swarm's load balancers.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sender of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asker {
+pub enum DnsClient {
     /// This host.
     Host,
     /// Whoever has this source address.
     Address(IpAddr),
-    /// Container in which the server runs, see [`Asker::container`].
+    /// Container in which the server runs, see [`DnsClient::container`].
     Container(u64),
     /// Container in which the server runs, and which Docker has not described yet.
     Unknown,
 }
 
-impl Asker {
+impl DnsClient {
     /// Returns the container that was given to [`Containers::set`] under this key.
     #[must_use]
     pub fn container(key: &str) -> Self {
@@ -51,33 +58,35 @@ pub struct Container {
     /// Addresses of the interface.
     pub attached: Vec<IpAddr>,
     /// Docker networks.
-    pub networks: Vec<Membership>,
+    pub networks: Vec<NetworkMembership>,
     /// Search list of its resolver, if that is known.
     pub search: Option<SearchList>,
     /// DNS servers that the user has chosen for it (`docker run --dns`).
     pub nameservers: Vec<IpAddr>,
-    /// Servers that Docker's server asks from the host about outside names; none if that is not known.
+    /// Servers that Docker's server asks from the host about outside names; none if that is not
+    /// known.
     pub forwarders: Vec<IpAddr>,
 }
 
 /// Further name by which one container knows another (`docker run --link`).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct ContainerLink {
     pub alias: String,
     pub target: String,
-    /// Whether the target is a service of the container's own project, and not whatever has that name.
+    /// Whether the target is a service of the container's own project, and not whatever has that
+    /// name.
     pub is_service: bool,
 }
 
 /// Place of a container on one Docker network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Membership {
+pub struct NetworkMembership {
     /// Name of the network.
     pub network: String,
     /// Names that the other members know it by, its own first.
     pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
-    pub links: Vec<Link>,
+    pub links: Vec<ContainerLink>,
     /// Whether the network has one of weave's drivers.
     pub is_weave: bool,
     /// Whether Docker reports a gateway, which its internal networks lack.
@@ -96,7 +105,8 @@ pub struct Containers {
     by_id: HashMap<String, Vec<u64>>,
     /// Names that containers have had on Docker's networks.
     pub(crate) former_names: FormerNames,
-    /// Interfaces whose names are not registered yet, each with an address and the time of its creation.
+    /// Interfaces whose names are not registered yet, each with an address and the time of its
+    /// creation.
     undescribed: HashMap<u64, (IpAddr, Instant)>,
 }
 
@@ -178,49 +188,52 @@ impl Containers {
     }
 
     /// Returns the container that has sent a query. Of two with one address, the later one has it.
-    pub fn find(&self, asker: Asker) -> Option<&Container> {
-        match asker {
-            Asker::Address(address) => self.all.get(self.by_address.get(&address)?.last()?),
-            Asker::Container(key) => self.all.get(&key),
-            Asker::Host | Asker::Unknown => None,
+    pub fn find(&self, querier: DnsClient) -> Option<&Container> {
+        match querier {
+            DnsClient::Address(address) => self.all.get(self.by_address.get(&address)?.last()?),
+            DnsClient::Container(key) => self.all.get(&key),
+            DnsClient::Host | DnsClient::Unknown => None,
         }
     }
 
-    /// Returns whether a query comes from inside a container whose project and networks are not known.
+    /// Returns whether a query comes from inside a container whose project and networks are not
+    /// known.
     #[must_use]
-    pub fn is_unknown(&self, asker: Asker) -> bool {
-        match asker {
-            Asker::Container(key) => !self.all.contains_key(&key),
-            Asker::Unknown => true,
-            Asker::Host | Asker::Address(_) => false,
+    pub fn is_unknown(&self, querier: DnsClient) -> bool {
+        match querier {
+            DnsClient::Container(key) => !self.all.contains_key(&key),
+            DnsClient::Unknown => true,
+            DnsClient::Host | DnsClient::Address(_) => false,
         }
     }
 
     /// Returns the first weave address of the container that asks, whichever address it asks from.
     #[must_use]
-    pub fn weave_address_of(&self, asker: Asker) -> Option<IpAddr> {
-        self.parts(self.find(asker)?).into_iter().find_map(|part| {
-            let on_weave = part
-                .networks
-                .iter()
-                .filter(|membership| membership.is_weave)
-                .flat_map(|membership| &membership.addresses);
-            part.attached.iter().chain(on_weave).next().copied()
-        })
+    pub fn weave_address_of(&self, querier: DnsClient) -> Option<IpAddr> {
+        self.parts(self.find(querier)?)
+            .into_iter()
+            .find_map(|part| {
+                let on_weave = part
+                    .networks
+                    .iter()
+                    .filter(|membership| membership.is_weave)
+                    .flat_map(|membership| &membership.addresses);
+                part.attached.iter().chain(on_weave).next().copied()
+            })
     }
 
-    /// Returns the search list of an asker, if that is known.
+    /// Returns the search list of a querier, if that is known.
     #[must_use]
-    pub fn search_list(&self, asker: Asker) -> Option<&SearchList> {
-        let parts = self.parts(self.find(asker)?);
+    pub fn search_list(&self, querier: DnsClient) -> Option<&SearchList> {
+        let parts = self.parts(self.find(querier)?);
         parts.into_iter().find_map(|part| part.search.as_ref())
     }
 
-    /// Returns the DNS servers that the user has chosen for an asker.
+    /// Returns the DNS servers that the user has chosen for a querier.
     #[must_use]
-    pub fn nameservers(&self, asker: Asker) -> &[IpAddr] {
+    pub fn nameservers(&self, querier: DnsClient) -> &[IpAddr] {
         let parts = self
-            .find(asker)
+            .find(querier)
             .map(|container| self.parts(container))
             .unwrap_or_default();
         parts
@@ -230,11 +243,12 @@ impl Containers {
             .unwrap_or_default()
     }
 
-    /// Returns whether an asker is on a Docker network of weave, and has no DNS servers of its own.
+    /// Returns whether a querier is on a Docker network of weave, and has no DNS servers of its
+    /// own.
     #[must_use]
-    pub fn uses_hosts_servers(&self, asker: Asker) -> bool {
+    pub fn uses_hosts_servers(&self, querier: DnsClient) -> bool {
         // A container that has ended uses the default servers.
-        let Some(container) = self.find(asker) else {
+        let Some(container) = self.find(querier) else {
             return true;
         };
 
@@ -242,7 +256,7 @@ impl Containers {
             .parts(container)
             .into_iter()
             .flat_map(|part| &part.networks);
-        networks.any(|membership| membership.is_weave) && self.nameservers(asker).is_empty()
+        networks.any(|membership| membership.is_weave) && self.nameservers(querier).is_empty()
     }
 
     /// Returns all descriptions of a container.
@@ -253,8 +267,8 @@ impl Containers {
         }
     }
 
-    /// Notes that the interface with this key and address is about to get names. Queries for unknown names on its network
-    /// wait until [`Self::mark_described`], or until it is removed.
+    /// Notes that the interface with this key and address is about to get names. Queries for
+    /// unknown names on its network wait until [`Self::mark_described`], or until it is removed.
     pub fn await_description(&mut self, key: &str, address: IpAddr) {
         self.undescribed
             .insert(hash(key.as_bytes()), (address, Instant::now()));
@@ -273,8 +287,8 @@ impl Containers {
             .map(|(address, _)| *address)
     }
 
-    /// Returns whether Docker knows any container by a lower-cased name, in wire format without the final zero. Docker also
-    /// accepts the form `NAME.NETWORK`.
+    /// Returns whether Docker knows any container by a lower-cased name, in wire format without the
+    /// final zero. Docker also accepts the form `NAME.NETWORK`.
     #[must_use]
     pub fn has_name(&self, head: &[u8]) -> bool {
         let is_qualified_name = splits(head).into_iter().any(|(name, suffix)| {
@@ -285,7 +299,8 @@ impl Containers {
         is_qualified_name || self.networks_with(head).next().is_some()
     }
 
-    /// Returns the Docker networks on which a container has a name, which is given as for [`Self::has_name`].
+    /// Returns the Docker networks on which a container has a name, which is given as for
+    /// [`Self::has_name`].
     fn networks_with(&self, head: &[u8]) -> impl Iterator<Item = &str> {
         let holders = self.by_name.get([head, &[0]].concat().as_slice());
 
@@ -295,8 +310,8 @@ impl Containers {
         })
     }
 
-    /// Returns the addresses of a lower-cased name, in wire format without the final zero, on a network of another driver.
-    /// With a `scope`, other containers are left out.
+    /// Returns the addresses of a lower-cased name, in wire format without the final zero, on a
+    /// network of another driver. With a `scope`, other containers are left out.
     pub(crate) fn addresses_on(
         &self,
         network: &str,
@@ -321,7 +336,7 @@ impl Containers {
 
     /// Returns `NAME.NETWORK` in wire format for an address on a Docker network.
     pub(crate) fn name_on(&self, network: &str, address: IpAddr) -> Option<Vec<u8>> {
-        let mut all = self.find(Asker::Address(address))?.networks.iter();
+        let mut all = self.find(DnsClient::Address(address))?.networks.iter();
         let member = all.find(|membership| {
             membership.network == network && membership.addresses.contains(&address)
         })?;

@@ -1,7 +1,9 @@
-//! DNS entry: one name with one address, and the version that decides between two states of it (control.md 2.1).
+//! DNS entry: one name with one address, and the version that decides between two states of it
+//! (control.md 2.1).
 //!
-//! `Id` identifies an entry and `State` holds its version. Weave Net's format has no fields for an entry's `NameScope` and `Tags`,
-//! so both are appended to the container ID as text.
+//! `DnsEntryId` identifies an entry and `DnsEntryState` holds its version. Weave Net's format has
+//! no fields for an entry's `NameScope` and `EntryTags`, so both are appended to the container ID
+//! as text.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -18,7 +20,8 @@ use super::zone;
 
 /// Maximum length of a container ID with its scope and tags, in bytes.
 pub(crate) const MAX_ID: usize = 720;
-/// Last version number, after which versions restart at 0 ([`serial`]). Entries with a greater one are rejected.
+/// Last version number, after which versions restart at 0 ([`serial`]). Entries with a greater one
+/// are rejected.
 pub(crate) const MAX_VERSION: u64 = (1 << 48) - 1;
 
 /// End of the hostname in messages if the address is part of it.
@@ -58,8 +61,8 @@ impl NameScope {
         }
     }
 
-    /// Returns the container ID in messages, with the scope appended. The two travel together, so that no host ever takes
-    /// a name for one of another scope.
+    /// Returns the container ID in messages, with the scope appended. The two travel together, so
+    /// that no host ever takes a name for one of another scope.
     #[must_use]
     pub fn mark(&self, container: &str) -> String {
         match self {
@@ -90,20 +93,22 @@ pub enum Readiness {
     Unready,
 }
 
-/// Properties of an entry whose text follows the result of [`NameScope::mark`], so that a name never arrives without them.
+/// Properties of an entry whose text follows the result of [`NameScope::mark`], so that a name
+/// never arrives without them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tags {
+pub struct EntryTags {
     /// Network of the address; `None` for the default network.
     pub network: Option<Arc<Network>>,
     /// Whether this is the container's own name on a named network, which reverse lookups return.
     pub is_primary: bool,
-    /// Whether this is the name of the container's Compose service on a named network, and not just an alias.
+    /// Whether this is the name of the container's Compose service on a named network, and not just
+    /// an alias.
     pub is_service: bool,
     /// See [`Readiness::Unready`].
     pub is_unready: bool,
 }
 
-impl Tags {
+impl EntryTags {
     fn words(marked: &str) -> impl Iterator<Item = &str> {
         let (_, rest) = marked.rsplit_once(SCOPE_MARK).unwrap_or_default();
         rest.split('#').skip(1)
@@ -152,7 +157,7 @@ impl Tags {
     }
 }
 
-impl fmt::Display for Tags {
+impl fmt::Display for EntryTags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(network) = &self.network {
             write!(f, "#net={},{}", network.name, network.subnet)?;
@@ -177,10 +182,10 @@ impl fmt::Display for Tags {
     }
 }
 
-/// Identity of an entry. Sorts in storage order: lower-cased hostname, origin, container ID, address (then letter
-/// case).
+/// Identity of an entry. Sorts in storage order: lower-cased hostname, origin, container ID,
+/// address (then letter case).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Id {
+pub struct DnsEntryId {
     /// Hostname in lower case.
     lower: Arc<str>,
     origin: PeerName,
@@ -190,15 +195,16 @@ pub struct Id {
     hostname: Arc<str>,
 }
 
-impl Id {
-    /// Creates an identity. `hostname` is fully qualified, with the final dot. Returns `None` if the hostname is not
-    /// a valid DNS name, or if a text contains control characters, which could disturb a terminal or a log.
+impl DnsEntryId {
+    /// Creates an identity. `hostname` is fully qualified, with the final dot. Returns `None` if
+    /// the hostname is not a valid DNS name, or if a text contains control characters, which could
+    /// disturb a terminal or a log.
     #[must_use]
     pub fn new(container: &str, origin: PeerName, addr: IpAddr, hostname: &str) -> Option<Self> {
         let is_plain = hostname.bytes().all(|b| b.is_ascii_graphic());
         let valid = hostname.len() > 1 && hostname.ends_with('.') && is_plain;
         let fits = container.len() <= MAX_ID && !container.chars().any(char::is_control);
-        if !valid || !fits || Tags::of(container).is_none() || zone::wire(hostname).is_none() {
+        if !valid || !fits || EntryTags::of(container).is_none() || zone::wire(hostname).is_none() {
             return None;
         }
 
@@ -220,14 +226,15 @@ impl Id {
         zone::wire(&id.wire_form().1).is_some().then_some(id)
     }
 
-    /// Creates an identity from the address and the hostname of a message, see [`Id::wire_form`].
+    /// Creates an identity from the address and the hostname of a message, see
+    /// [`DnsEntryId::wire_form`].
     pub(super) fn from_wire(
         container: &str,
         origin: PeerName,
         addr: Address,
         hostname: &str,
     ) -> Option<Self> {
-        let is_hidden = Tags::network_text(container).is_some();
+        let is_hidden = EntryTags::network_text(container).is_some();
         if addr == 0
             && let Some(id) = Self::from_ipv6_form(container, origin, hostname, is_hidden)
         {
@@ -240,8 +247,8 @@ impl Id {
         Self::new(container, origin, Ipv4Addr::from(addr).into(), hostname)
     }
 
-    /// Creates an identity from a hostname that ends with the address. Entries on named networks (`is_hidden`) also carry
-    /// IPv4 addresses this way.
+    /// Creates an identity from a hostname that ends with the address. Entries on named networks
+    /// (`is_hidden`) also carry IPv4 addresses this way.
     fn from_ipv6_form(
         container: &str,
         origin: PeerName,
@@ -257,17 +264,19 @@ impl Id {
         };
         let id = Self::new(container, origin, addr, &format!("{name}."))?;
 
-        // Only the spelling that `wire_form` writes is accepted, so that an entry has only one form in messages.
+        // Only the spelling that `wire_form` writes is accepted, so that an entry has only one form
+        // in messages.
         (id.wire_form().1 == hostname).then_some(id)
     }
 
-    /// Returns the address and the hostname in messages (control.md 2.8). Weave Net's format has no field for an IPv6
-    /// address, so the address is appended to the hostname in hexadecimal, and the address field is 0. Weave Net passes
-    /// such entries on as ordinary names, which no client asks for. Entries on named networks have this form too, which
-    /// keeps Weave Net from answering them.
+    /// Returns the address and the hostname in messages (control.md 2.8). Weave Net's format has no
+    /// field for an IPv6 address, so the address is appended to the hostname in hexadecimal, and
+    /// the address field is 0. Weave Net passes such entries on as ordinary names, which no client
+    /// asks for. Entries on named networks have this form too, which keeps Weave Net from answering
+    /// them.
     pub(super) fn wire_form(&self) -> (Address, Cow<'_, str>) {
         let addr = match self.addr {
-            IpAddr::V4(addr) if Tags::network_text(&self.container).is_some() => {
+            IpAddr::V4(addr) if EntryTags::network_text(&self.container).is_some() => {
                 addr.to_ipv6_mapped()
             }
             IpAddr::V4(addr) => return (addr.into(), Cow::Borrowed(&*self.hostname)),
@@ -304,8 +313,8 @@ impl Id {
         self.origin
     }
 
-    /// Returns the container ID: `weave:expose` for the host's own address, `weave:extern` for a name without a
-    /// container.
+    /// Returns the container ID: `weave:expose` for the host's own address, `weave:extern` for a
+    /// name without a container.
     #[must_use]
     pub fn container(&self) -> &str {
         self.container
@@ -327,8 +336,8 @@ impl Id {
 
     /// Returns the network and the other tags.
     #[must_use]
-    pub fn tags(&self) -> Tags {
-        Tags::of(&self.container).unwrap_or_default()
+    pub fn tags(&self) -> EntryTags {
+        EntryTags::of(&self.container).unwrap_or_default()
     }
 
     /// Returns the address to which the name resolves.
@@ -343,8 +352,8 @@ impl Id {
         &self.hostname
     }
 
-    /// Returns a hash that is the same on every host, as key for reconciliation. Collisions are practically
-    /// impossible.
+    /// Returns a hash that is the same on every host, as key for reconciliation. Collisions are
+    /// practically impossible.
     pub(super) fn key(&self) -> u64 {
         let (addr, hostname) = self.wire_form();
         let (origin, addr) = (self.origin.to_bytes(), addr.to_be_bytes());
@@ -363,15 +372,16 @@ impl Id {
 
 /// Version of an entry. The later one wins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct State {
+pub struct DnsEntryState {
     /// Starts at 0 and increases with each deletion and each new registration.
     pub version: u64,
-    /// 0 for a live entry, otherwise the Unix time of deletion by the clock of the peer that deleted it. That clock
-    /// may be wrong, so this time only distinguishes versions; the lifetime of a tombstone is measured locally.
+    /// 0 for a live entry, otherwise the Unix time of deletion by the clock of the peer that
+    /// deleted it. That clock may be wrong, so this time only distinguishes versions; the lifetime
+    /// of a tombstone is measured locally.
     pub tombstone: i64,
 }
 
-impl State {
+impl DnsEntryState {
     /// Creates a state from the numbers in a message. Returns `None` if they are out of range.
     pub(super) fn new(version: u64, tombstone: i64) -> Option<Self> {
         let valid = version <= MAX_VERSION && tombstone >= 0;
@@ -397,8 +407,8 @@ impl State {
         self.tombstone == 0
     }
 
-    /// Returns the version in the form that peers compare during reconciliation. The tag is 0 for a live entry,
-    /// otherwise a non-zero hash of the deletion time.
+    /// Returns the version in the form that peers compare during reconciliation. The tag is 0 for a
+    /// live entry, otherwise a non-zero hash of the deletion time.
     pub(super) fn record_version(self) -> Version {
         Version {
             // Number 0 means that the entry does not exist.
@@ -416,16 +426,16 @@ impl State {
 mod tests {
     use super::*;
 
-    fn id(container: &str, origin: u64, addr: Address, hostname: &str) -> Option<Id> {
+    fn id(container: &str, origin: u64, addr: Address, hostname: &str) -> Option<DnsEntryId> {
         let origin = PeerName::from_u64(origin).unwrap();
-        Id::from_wire(container, origin, addr, hostname)
+        DnsEntryId::from_wire(container, origin, addr, hostname)
     }
 
     #[test]
     fn ipv6_addresses_follow_the_hostname_in_messages() {
         let origin = PeerName::from_u64(1).unwrap();
         let addr: IpAddr = "fd00:1::5".parse().unwrap();
-        let entry = Id::new("c", origin, addr, "Db.weave.local.").unwrap();
+        let entry = DnsEntryId::new("c", origin, addr, "Db.weave.local.").unwrap();
         let name = "Db.weave.local.fd000001000000000000000000000005.ip6.";
         assert_eq!(entry.wire_form(), (0, name.into()));
         assert_eq!(id("c", 1, 0, name), Some(entry.clone()));
@@ -442,8 +452,8 @@ mod tests {
         assert_eq!(id("c", 1, 1, name).unwrap().hostname(), name);
         // Too long for a message.
         let long = format!("{0}.{0}.{0}.{1}.", "a".repeat(63), "a".repeat(40));
-        assert!(Id::new("c", origin, [10, 0, 0, 1].into(), &long).is_some());
-        assert_eq!(Id::new("c", origin, addr, &long), None);
+        assert!(DnsEntryId::new("c", origin, [10, 0, 0, 1].into(), &long).is_some());
+        assert_eq!(DnsEntryId::new("c", origin, addr, &long), None);
     }
 
     #[test]
@@ -487,7 +497,7 @@ mod tests {
                 "ONE 1 a", "one 1 a", "One 1 a", "one 1 b", "one 2 a", "two 1 a"
             ]
         );
-        let first = Id::lower_bound("one.weave.local.");
+        let first = DnsEntryId::lower_bound("one.weave.local.");
         assert!(
             ids.iter()
                 .all(|id| (first < *id) == (*id.lower >= *first.lower))
@@ -517,8 +527,8 @@ mod tests {
     #[test]
     fn later_states_win_and_have_newer_versions() {
         let states = [(0, 0), (1, 100), (1, 101), (2, 0), (3, 1)];
-        let states = states.map(|(version, tombstone)| State { version, tombstone });
-        let news = |a: State, b: State| {
+        let states = states.map(|(version, tombstone)| DnsEntryState { version, tombstone });
+        let news = |a: DnsEntryState, b: DnsEntryState| {
             a.record_version()
                 .is_newer_than(Some(b.record_version()), MAX_VERSION)
         };

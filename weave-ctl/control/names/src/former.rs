@@ -1,7 +1,13 @@
 //! Names that projects have had until recently.
 //!
-//! A service has no name while it is being replaced. Its clients keep connecting meanwhile, and must not reach another
-//! project's container that has the same name on a shared network (control.md 2.9).
+//! A service has no name while it is being replaced. Its clients keep connecting meanwhile, and
+//! must not reach another project's container that has the same name on a shared network
+//! (control.md 2.9).
+
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the DNS server compares these times with the real clock"
+)]
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,10 +18,12 @@ use crate::entry::NameScope;
 const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of projects.
 const MAX_SCOPES: usize = 256;
-/// Maximum number of names of one project. Each has its own limit, so that none can push out the names of another.
+/// Maximum number of names of one project. Each has its own limit, so that none can push out the
+/// names of another.
 const MAX_NAMES: usize = 256;
 
-/// Time at which a project has lost each name. Names are in wire format and in lower case, with their final zero.
+/// Time at which a project has lost each name. Names are in wire format and in lower case, with
+/// their final zero.
 type LossTimes = BTreeMap<Box<[u8]>, Instant>;
 
 /// Former names of all projects.

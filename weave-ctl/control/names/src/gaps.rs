@@ -1,4 +1,5 @@
-//! What the zone of a daemon that has just started may still lack (control.md 2.2). Queries that depend on it are held back.
+//! What the zone of a daemon that has just started may still lack (control.md 2.2). Queries that
+//! depend on it are held back.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -9,11 +10,11 @@ use crate::zone::wire;
 
 /// Names that may be missing from the zone.
 #[derive(Debug, Default)]
-pub enum Gaps {
+pub enum ZoneGaps {
     /// Nothing is loaded yet.
     Everything,
     /// Other peers have not been heard yet. They may have any name that the zone lacks.
-    OtherPeers(Expected),
+    OtherPeers(ExpectedNames),
     /// The zone is complete.
     #[default]
     Nothing,
@@ -21,7 +22,7 @@ pub enum Gaps {
 
 /// Names and addresses that other peers had before the start, and have not sent again.
 #[derive(Debug, Default)]
-pub struct Expected {
+pub struct ExpectedNames {
     /// Lower-cased names in wire format.
     names: HashSet<Box<[u8]>>,
     addresses: HashSet<IpAddr>,
@@ -29,8 +30,9 @@ pub struct Expected {
     ranges: Vec<IpNetwork>,
 }
 
-impl Expected {
-    /// Collects `subjects`, each an address or a lower-cased name with its final dot. `ranges` are the allocation ranges.
+impl ExpectedNames {
+    /// Collects `subjects`, each an address or a lower-cased name with its final dot. `ranges` are
+    /// the allocation ranges.
     pub fn new<'a>(subjects: impl Iterator<Item = &'a str>, ranges: Vec<IpNetwork>) -> Self {
         let mut expected = Self {
             ranges,
@@ -49,7 +51,7 @@ impl Expected {
     }
 }
 
-impl Gaps {
+impl ZoneGaps {
     /// Returns whether further answers are expected for a lower-cased name in wire format.
     pub fn expects(&self, name: &[u8]) -> bool {
         match self {
@@ -64,7 +66,7 @@ impl Gaps {
     pub fn may_name(&self, address: IpAddr) -> bool {
         match self {
             Self::Everything => true,
-            Self::OtherPeers(Expected {
+            Self::OtherPeers(ExpectedNames {
                 addresses, ranges, ..
             }) => {
                 addresses.contains(&address) || ranges.iter().any(|range| range.contains(address))

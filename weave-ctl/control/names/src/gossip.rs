@@ -1,25 +1,30 @@
-//! Gossip of DNS entries in the format of Weave Net, on the channel `nameserver` (control.md 2.2, A.3).
+//! Gossip of DNS entries in the format of Weave Net, on the channel `nameserver` (control.md 2.2,
+//! A.3).
 //!
-//! This is the `Channel` implementation of `Names`. Weave Net closes the connection if the timestamp of a message is too far from
-//! its own clock, so the clock skew of such neighbours is remembered and added to the messages for them.
+//! This is the `Channel` implementation of `Names`. Weave Net closes the connection if the
+//! timestamp of a message is too far from its own clock, so the clock skew of such neighbours is
+//! remembered and added to the messages for them.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed};
-use weave_mesh::gob::{Decoder, Fields, GobError, Value, put_bytes};
+use weave_mesh::channel::{
+    Channel, ChannelContext, GossipData, Neighbour, RejectedMessage, Relayed,
+};
+use weave_mesh::gob::{Decoder, GobError, GobValue, StructEncoder, put_bytes};
 use weave_mesh::reconcile::Reconcile;
-use weave_mesh::records::Limits;
+use weave_mesh::records::ChannelLimits;
 use weave_types::address::Address;
 use weave_types::name::PeerName;
 
-use super::entry::{Id, State};
-use super::names::{Ids, MergeResult, Names, Received};
+use super::entry::{DnsEntryId, DnsEntryState};
+use super::names::{Ids, MergeResult, Names, ReceivedDnsEntry};
 
 /// Clock difference above which Weave Net rejects gossip (control.md 2.2), in seconds.
 const MAX_SKEW: u64 = 900;
-/// Clock difference, in seconds, above which messages to a Weave Net peer carry that peer's time, not the local time.
+/// Clock difference, in seconds, above which messages to a Weave Net peer carry that peer's time,
+/// not the local time.
 const TOLERATED_SKEW: u64 = 300;
 /// Maximum number of remembered clocks.
 const MAX_CLOCKS: usize = 1000;
@@ -35,7 +40,7 @@ const DESCRIPTORS: &[u8] = b"\x33\xff\x81\x03\x01\x01\x0aGossipData\x01\xff\x82\
 
 /// Peer that has encoded a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Author {
+enum MessageAuthor {
     /// The neighbour itself, so that the timestamp shows the neighbour's clock.
     Neighbour,
     /// Possibly another peer.
@@ -44,22 +49,22 @@ enum Author {
 
 /// Queued gossip. Encoding uses the state of the entries at the time of sending.
 #[derive(Clone)]
-enum Queued {
+enum QueuedEntries {
     Everything,
     Some(Ids),
 }
 
 /// Returns gossip with the given entries.
 pub(super) fn partial_gossip(ids: Ids) -> GossipData {
-    Arc::new(Queued::Some(ids))
+    Arc::new(QueuedEntries::Some(ids))
 }
 
 fn full_gossip() -> GossipData {
-    Arc::new(Queued::Everything)
+    Arc::new(QueuedEntries::Everything)
 }
 
 /// Encodes a message. `timestamp` is in Unix seconds.
-fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
+fn encode(timestamp: i64, entries: Vec<(&DnsEntryId, DnsEntryState)>) -> Vec<u8> {
     let mut entries: Vec<_> = entries
         .into_iter()
         .map(|(id, state)| (id.wire_form(), id, state))
@@ -81,7 +86,7 @@ fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
     // The message begins with the ID of its type.
     let mut out = DESCRIPTORS.to_vec();
     let mut value = b"\xff\x82".to_vec();
-    Fields::new(&mut value)
+    StructEncoder::new(&mut value)
         .int(timestamp)
         .slice(entries.into_iter(), write_entry)
         .end();
@@ -91,9 +96,9 @@ fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
 
 fn write_entry(
     out: &mut Vec<u8>,
-    ((addr, hostname), id, state): ((Address, Cow<'_, str>), &Id, State),
+    ((addr, hostname), id, state): ((Address, Cow<'_, str>), &DnsEntryId, DnsEntryState),
 ) {
-    Fields::new(out)
+    StructEncoder::new(out)
         .bytes(id.marked_container().as_bytes())
         .uint(id.origin().as_u64())
         .uint(addr.into())
@@ -105,17 +110,17 @@ fn write_entry(
 
 /// Received message.
 #[derive(Debug)]
-struct Decoded {
+struct DecodedGossip {
     /// Time of the sender's clock, in Unix seconds.
     timestamp: i64,
-    entries: Vec<(Id, State)>,
+    entries: Vec<(DnsEntryId, DnsEntryState)>,
     /// Number of invalid entries.
     skipped: u64,
 }
 
-fn decode(payload: &[u8]) -> Result<Decoded, GobError> {
+fn decode(payload: &[u8]) -> Result<DecodedGossip, GobError> {
     let value = Decoder::new(payload).require("names")?;
-    let mut decoded = Decoded {
+    let mut decoded = DecodedGossip {
         timestamp: value.int("Timestamp")?,
         entries: Vec::new(),
         skipped: 0,
@@ -131,7 +136,7 @@ fn decode(payload: &[u8]) -> Result<Decoded, GobError> {
     Ok(decoded)
 }
 
-fn read(entry: &Value<'_>) -> Result<Option<(Id, State)>, GobError> {
+fn read(entry: &GobValue<'_>) -> Result<Option<(DnsEntryId, DnsEntryState)>, GobError> {
     let container = entry.str("ContainerID")?;
     let hostname = entry.str("Hostname")?;
     let origin = entry.uint("Origin")?;
@@ -146,8 +151,8 @@ fn read(entry: &Value<'_>) -> Result<Option<(Id, State)>, GobError> {
     ) else {
         return Ok(None);
     };
-    let id = Id::from_wire(container, origin, addr, hostname);
-    Ok(id.zip(State::new(version, tombstone)))
+    let id = DnsEntryId::from_wire(container, origin, addr, hostname);
+    Ok(id.zip(DnsEntryState::new(version, tombstone)))
 }
 
 impl Names {
@@ -156,7 +161,7 @@ impl Names {
         &mut self,
         out: &mut dyn ChannelContext,
         payload: &[u8],
-        author: Author,
+        author: MessageAuthor,
     ) -> Option<MergeResult> {
         // This format has no signatures, so a locked cluster ignores it.
         if self.is_locked() {
@@ -186,7 +191,7 @@ impl Names {
         }
         if let Some(neighbour) = out
             .neighbour()
-            .filter(|n| n.is_weave_net && author == Author::Neighbour)
+            .filter(|n| n.is_weave_net && author == MessageAuthor::Neighbour)
         {
             self.remember_clock(neighbour.name, skew);
         }
@@ -202,7 +207,7 @@ impl Names {
             let age = Duration::from_secs(u64::try_from(age).unwrap_or_default());
             self.merge_entry(
                 out,
-                Received {
+                ReceivedDnsEntry {
                     id,
                     state,
                     age,
@@ -218,8 +223,9 @@ impl Names {
         Some(result)
     }
 
-    /// Remembers a neighbour's clock minus the local clock, in seconds, unless the difference is tolerable. The value
-    /// outlives the connection: the first message of the next connection must already carry the right time.
+    /// Remembers a neighbour's clock minus the local clock, in seconds, unless the difference is
+    /// tolerable. The value outlives the connection: the first message of the next connection must
+    /// already carry the right time.
     fn remember_clock(&mut self, neighbour: PeerName, skew: i64) {
         if skew.unsigned_abs() <= TOLERATED_SKEW {
             self.clocks.remove(&neighbour);
@@ -232,8 +238,8 @@ impl Names {
         self.clocks.insert(neighbour, skew);
     }
 
-    /// Logs unusable gossip, at most once per [`WARN_INTERVAL`]. The connection stays open, because a new connection
-    /// would deliver the same gossip.
+    /// Logs unusable gossip, at most once per [`WARN_INTERVAL`]. The connection stays open, because
+    /// a new connection would deliver the same gossip.
     pub(super) fn warn(&mut self, out: &dyn ChannelContext, what: &str) {
         let now = out.now();
         if self
@@ -250,7 +256,7 @@ impl Names {
 }
 
 impl Channel for Names {
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> ChannelLimits {
         super::names::LIMITS
     }
 
@@ -259,7 +265,7 @@ impl Channel for Names {
         _: &mut dyn ChannelContext,
         _: PeerName,
         _: &[u8],
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), RejectedMessage> {
         Ok(())
     }
 
@@ -270,14 +276,14 @@ impl Channel for Names {
         payload: &[u8],
     ) -> Relayed {
         let result = self
-            .receive(out, payload, Author::Unknown)
+            .receive(out, payload, MessageAuthor::Unknown)
             .unwrap_or_default();
         Ok((!result.present.is_empty()).then(|| partial_gossip(result.present)))
     }
 
     fn on_gossip(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> Relayed {
         let result = self
-            .receive(out, payload, Author::Neighbour)
+            .receive(out, payload, MessageAuthor::Neighbour)
             .unwrap_or_default();
         Ok((!result.merged.is_empty()).then(|| partial_gossip(result.merged)))
     }
@@ -288,7 +294,7 @@ impl Channel for Names {
 
     fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
         match (old.downcast_ref(), new.downcast_ref()) {
-            (Some(Queued::Some(a)), Some(Queued::Some(b))) => {
+            (Some(QueuedEntries::Some(a)), Some(QueuedEntries::Some(b))) => {
                 partial_gossip(a.union(b).cloned().collect())
             }
             _ => full_gossip(),
@@ -297,7 +303,7 @@ impl Channel for Names {
 
     fn encode(&mut self, unix_now: i64, data: &GossipData) -> Vec<u8> {
         let entries = match data.downcast_ref() {
-            Some(Queued::Some(ids)) => ids
+            Some(QueuedEntries::Some(ids)) => ids
                 .iter()
                 .filter_map(|id| Some((&**id, self.state(id)?)))
                 .collect(),

@@ -19,10 +19,10 @@ fn entry(
     addr: u32,
     name: &str,
     (version, tombstone): (u64, i64),
-) -> (Id, State) {
+) -> (DnsEntryId, DnsEntryState) {
     let origin = PeerName::from_u64(origin).unwrap();
-    let id = Id::from_wire(container, origin, addr, name).unwrap();
-    (id, State { version, tombstone })
+    let id = DnsEntryId::from_wire(container, origin, addr, name).unwrap();
+    (id, DnsEntryState { version, tombstone })
 }
 
 fn context() -> FakeContext {
@@ -132,7 +132,8 @@ fn gossip_relays_new_entries_and_broadcasts_relay_all() {
         encode(UNIX, vec![(&three.0, three.1), (&pending.0, pending.1)])
     };
 
-    // Peer ..01 is this host: its live entry stems from an earlier run, so the deletion is broadcast.
+    // Peer ..01 is this host: its live entry stems from an earlier run, so the deletion is
+    // broadcast.
     assert!(names.on_gossip(&mut out, &gossip).unwrap().is_some());
     assert_eq!(out.broadcasts.len(), 1);
     let corrected = names.encode(UNIX, &out.broadcasts.remove(0));
@@ -179,7 +180,7 @@ fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
     let three = entry("c3", 2, 3, "three.weave.local.", (0, 0));
     let later = (
         three.0.clone(),
-        State {
+        DnsEntryState {
             version: 1,
             tombstone: UNIX,
         },
@@ -226,8 +227,8 @@ fn clock_differences_do_not_end_connections() {
     // The deletion is a minute old by the sender's clock.
     assert_eq!(names.age(&dead.0), Duration::from_secs(60));
 
-    // The Weave Net peer would reject the local time, so messages to it carry the time of its own clock. Other peers
-    // get the local time.
+    // The Weave Net peer would reject the local time, so messages to it carry the time of its own
+    // clock. Other peers get the local time.
     assert_eq!(timestamp_for(&mut names, out.neighbour), UNIX + 2 * hour);
 
     let other = Neighbour {

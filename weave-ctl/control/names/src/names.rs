@@ -1,12 +1,13 @@
-//! Table of all DNS entries in the cluster: registered here, received from other peers, and recently deleted
-//! (control.md 2.1 to 2.3).
+//! Table of all DNS entries in the cluster: registered here, received from other peers, and
+//! recently deleted (control.md 2.1 to 2.3).
 //!
-//! Tombstones keep old gossip from restoring a deleted name. Each one stays for 30 minutes by the local monotonic
-//! clock, minus its age at the time of reception, so that clocks of different hosts need not agree.
+//! Tombstones keep old gossip from restoring a deleted name. Each one stays for 30 minutes by the
+//! local monotonic clock, minus its age at the time of reception, so that clocks of different hosts
+//! need not agree.
 //!
 //! # States
-//! An entry is *live* or a *tombstone*. Deletion and a new registration move it between the two; an expired
-//! tombstone is forgotten.
+//! An entry is *live* or a *tombstone*. Deletion and a new registration move it between the two; an
+//! expired tombstone is forgotten.
 //!
 //! # Invariants
 //! - Each deletion and each new registration raises the entry's version.
@@ -26,25 +27,26 @@ use std::time::Duration;
 
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::Checksum;
-use weave_mesh::records::{Limits, Provenance, Shares};
+use weave_mesh::records::{ChannelLimits, OriginShares, Provenance};
 use weave_types::Now;
 use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 use weave_types::name::PeerName;
 
 use self::ipv6::{IPV4_ONLY_NAME, RANGE_NAME, is_internal};
-use self::merge::Pending;
-pub(super) use self::merge::{MergeResult, Received};
-use self::retained::Retained;
-use self::signed::Signed;
-use self::withheld::Withheld;
-use super::authority::Authority;
-use super::entry::{Id, NameScope, Readiness, State, Tags};
+use self::merge::PendingDnsEntry;
+pub(super) use self::merge::{MergeResult, ReceivedDnsEntry};
+use self::retained::RetainedDnsEntry;
+use self::signed::EntrySignatures;
+use self::withheld::WithheldNames;
+use super::authority::NameAuthority;
+use super::entry::{DnsEntryId, DnsEntryState, EntryTags, NameScope, Readiness};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "nameserver";
 /// Lifetime of a tombstone (control.md 2.2).
 pub const TOMBSTONE_LIFE: Duration = Duration::from_secs(1800);
-/// Minimum lifetime of a tombstone when the table is full: long enough for all neighbours to receive it.
+/// Minimum lifetime of a tombstone when the table is full: long enough for all neighbours to
+/// receive it.
 const MIN_TOMBSTONE_LIFE: Duration = Duration::from_secs(60);
 /// Minimum interval between two attempts to free space in a full table.
 const ROOM_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,16 +59,16 @@ pub const MAX_PER_ORIGIN: usize = 20_000;
 /// Maximum number of entries of all other peers together.
 pub const MAX_ENTRIES: usize = 100_000;
 /// Limits of the channel, in entries. Peers that are not present have none in the table.
-pub(crate) const LIMITS: Limits = Limits {
+pub(crate) const LIMITS: ChannelLimits = ChannelLimits {
     per_origin: MAX_PER_ORIGIN,
     total: MAX_ENTRIES,
-    ..Limits::NO_RECORDS
+    ..ChannelLimits::NO_RECORDS
 };
 /// Maximum number of entries of unknown peers.
 pub(crate) const MAX_PENDING: usize = 20_000;
 
 /// Identities of entries.
-pub(crate) type Ids = BTreeSet<Arc<Id>>;
+pub(crate) type Ids = BTreeSet<Arc<DnsEntryId>>;
 
 /// Reasons why a name cannot be registered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -84,7 +86,7 @@ pub enum NameError {
 
 /// Filter for entries of this host. An entry matches if all given fields match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Filter {
+pub struct NameFilter {
     pub container: Option<String>,
     pub addr: Option<IpAddr>,
     /// Name in the form accepted by [`Names::register`]; case-sensitive.
@@ -109,8 +111,8 @@ impl ChangedAnswers {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Stored {
-    state: State,
+struct StoredDnsEntry {
+    state: DnsEntryState,
     /// Time at which a tombstone is removed.
     expires: Now,
 }
@@ -120,28 +122,28 @@ struct Stored {
 pub struct Names {
     local_peer: PeerName,
     domain: String,
-    entries: BTreeMap<Arc<Id>, Stored>,
-    by_key: BTreeMap<u64, Arc<Id>>,
+    entries: BTreeMap<Arc<DnsEntryId>, StoredDnsEntry>,
+    by_key: BTreeMap<u64, Arc<DnsEntryId>>,
     by_origin: BTreeMap<PeerName, Ids>,
     /// Index of `entries` and `retained`.
     by_addr: BTreeMap<IpAddr, Ids>,
     pub(super) checksum: Checksum,
     /// Entries of peers that have vanished lately. None of them is in `entries`.
-    retained: BTreeMap<Arc<Id>, Retained>,
+    retained: BTreeMap<Arc<DnsEntryId>, RetainedDnsEntry>,
     /// Peers in the topology that are leaving for good.
     departing: BTreeSet<PeerName>,
-    shares: Shares,
+    shares: OriginShares,
     /// Entries of peers that are not in the topology yet.
-    pending: BTreeMap<Arc<Id>, Pending>,
+    pending: BTreeMap<Arc<DnsEntryId>, PendingDnsEntry>,
     /// Keys of changed entries for the next announcement to neighbours.
     pub(super) changed: BTreeSet<u64>,
     changed_answers: ChangedAnswers,
     /// Entries of this host that were registered or deleted since [`Names::take_changes`].
     local_changes: Ids,
-    withheld: Withheld,
+    withheld: WithheldNames,
     /// `None` unless the cluster has host keys, and is locked.
-    signed: Option<Signed>,
-    authority: Option<Authority>,
+    signed: Option<EntrySignatures>,
+    authority: Option<NameAuthority>,
     /// Time of the latest tick, merge or deletion; the age of tombstones is measured against it.
     latest: Now,
     /// Time of the next removal of expired tombstones; `None` if there is no tombstone.
@@ -154,7 +156,8 @@ pub struct Names {
     pub(super) clocks: BTreeMap<PeerName, i64>,
 }
 
-/// Returns the deletion time for a new tombstone, in Unix seconds. At least 1, because 0 marks a live entry.
+/// Returns the deletion time for a new tombstone, in Unix seconds. At least 1, because 0 marks a
+/// live entry.
 fn tombstone(out: &dyn ChannelContext) -> i64 {
     out.unix_now().max(1)
 }
@@ -174,12 +177,12 @@ impl Names {
             checksum: Checksum::default(),
             retained: BTreeMap::new(),
             departing: BTreeSet::new(),
-            shares: Shares::new(local_peer, LIMITS),
+            shares: OriginShares::new(local_peer, LIMITS),
             pending: BTreeMap::new(),
             changed: BTreeSet::new(),
             changed_answers: ChangedAnswers::default(),
             local_changes: Ids::new(),
-            withheld: Withheld::default(),
+            withheld: WithheldNames::default(),
             signed: None,
             authority: None,
             latest: Now::ZERO,
@@ -197,30 +200,37 @@ impl Names {
         &self.domain
     }
 
-    /// Returns the authorized entries in storage order, with tombstones, but without those that describe IPv6 addresses.
-    pub fn names(&self) -> impl Iterator<Item = (&Id, State)> {
+    /// Returns the authorized entries in storage order, with tombstones, but without those that
+    /// describe IPv6 addresses.
+    pub fn names(&self) -> impl Iterator<Item = (&DnsEntryId, DnsEntryState)> {
         self.names_including(|_| false)
     }
 
     /// As [`Self::names`], but also returns the unauthorized entries that `is_wanted` selects.
     pub fn names_including(
         &self,
-        is_wanted: impl Fn(&Id) -> bool,
-    ) -> impl Iterator<Item = (&Id, State)> {
+        is_wanted: impl Fn(&DnsEntryId) -> bool,
+    ) -> impl Iterator<Item = (&DnsEntryId, DnsEntryState)> {
         self.entries()
             .filter(move |(id, _)| !is_internal(id) && (self.counts(id) || is_wanted(id)))
     }
 
     /// Returns all entries in storage order, tombstones included.
-    pub fn entries(&self) -> impl Iterator<Item = (&Id, State)> {
+    pub fn entries(&self) -> impl Iterator<Item = (&DnsEntryId, DnsEntryState)> {
         self.entries
             .iter()
             .map(|(id, stored)| (&**id, stored.state))
     }
 
-    /// Returns the entries of a lower-cased hostname in storage order, tombstones included, and then the retained ones.
-    fn named<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = (&'a Id, State)> {
-        let from = self.entries.range::<Id, _>(Id::lower_bound(lower)..);
+    /// Returns the entries of a lower-cased hostname in storage order, tombstones included, and
+    /// then the retained ones.
+    fn named<'a>(
+        &'a self,
+        lower: &'a str,
+    ) -> impl Iterator<Item = (&'a DnsEntryId, DnsEntryState)> {
+        let from = self
+            .entries
+            .range::<DnsEntryId, _>(DnsEntryId::lower_bound(lower)..);
         let current = from.map_while(move |(id, stored)| {
             (**id.lower() == *lower).then_some((&**id, stored.state))
         });
@@ -228,16 +238,16 @@ impl Names {
     }
 
     /// Returns the live entries of a lower-cased hostname in storage order.
-    pub fn answers<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = &'a Id> {
+    pub fn answers<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = &'a DnsEntryId> {
         self.named(lower)
             .filter(|(id, state)| state.is_live() && self.counts(id))
             .map(|(id, _)| id)
     }
 
-    /// Returns the first live entry with this address in storage order, or else a retained one. A primary name
-    /// comes first.
+    /// Returns the first live entry with this address in storage order, or else a retained one. A
+    /// primary name comes first.
     #[must_use]
-    pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
+    pub fn reverse(&self, addr: IpAddr) -> Option<&DnsEntryId> {
         self.by_addr
             .get(&addr)?
             .iter()
@@ -261,9 +271,9 @@ impl Names {
         std::mem::take(&mut self.changed_answers)
     }
 
-    /// Returns the entries of this host that were registered or deleted since the last call, each with true if it is
-    /// live.
-    pub fn take_changes(&mut self) -> Vec<(Arc<Id>, bool)> {
+    /// Returns the entries of this host that were registered or deleted since the last call, each
+    /// with true if it is live.
+    pub fn take_changes(&mut self) -> Vec<(Arc<DnsEntryId>, bool)> {
         std::mem::take(&mut self.local_changes)
             .into_iter()
             .map(|id| {
@@ -273,7 +283,8 @@ impl Names {
             .collect()
     }
 
-    /// Marks the names of these peers as changed, because the peers have become reachable or unreachable.
+    /// Marks the names of these peers as changed, because the peers have become reachable or
+    /// unreachable.
     pub fn update_origins(&mut self, origins: &BTreeSet<PeerName>) {
         if origins.is_empty() {
             return;
@@ -293,20 +304,23 @@ impl Names {
     }
 
     /// Returns the entries of one peer in storage order, tombstones included.
-    fn of_origin(&self, origin: PeerName) -> impl Iterator<Item = (&Arc<Id>, State)> {
+    fn of_origin(
+        &self,
+        origin: PeerName,
+    ) -> impl Iterator<Item = (&Arc<DnsEntryId>, DnsEntryState)> {
         let ids = self.by_origin.get(&origin).into_iter().flatten();
         ids.filter_map(|id| Some((id, self.state(id)?)))
     }
 
     /// Returns the live entries of this host.
-    fn own(&self) -> impl Iterator<Item = &Arc<Id>> {
+    fn own(&self) -> impl Iterator<Item = &Arc<DnsEntryId>> {
         self.of_origin(self.local_peer)
             .filter(|(_, state)| state.is_live())
             .map(|(id, _)| id)
     }
 
-    /// Returns the fully qualified form of a name, or `None` if the name is outside the local domain (control.md 2.3).
-    /// A name with a single label gets the local domain appended.
+    /// Returns the fully qualified form of a name, or `None` if the name is outside the local
+    /// domain (control.md 2.3). A name with a single label gets the local domain appended.
     pub fn qualify(&self, name: &str) -> Option<String> {
         let dotted = format!("{}.", name.strip_suffix('.').unwrap_or(name));
         if dotted.eq_ignore_ascii_case(&self.domain)
@@ -319,10 +333,11 @@ impl Names {
         (!bare.is_empty() && !bare.contains('.')).then(|| format!("{dotted}{}", self.domain))
     }
 
-    /// Returns the name by which everybody reaches a project's name: `db.shop.weave.local.` for `db.weave.local.`. A name
-    /// that has this form already has no other. On named networks it needs no entry, as only Weave Net's hosts cannot derive it.
+    /// Returns the name by which everybody reaches a project's name: `db.shop.weave.local.` for
+    /// `db.weave.local.`. A name that has this form already has no other. On named networks it
+    /// needs no entry, as only Weave Net's hosts cannot derive it.
     fn in_project(&self, hostname: &str, marked: &str) -> Option<String> {
-        if Tags::of(marked)?.network.is_some() {
+        if EntryTags::of(marked)?.network.is_some() {
             return None;
         }
 
@@ -333,8 +348,9 @@ impl Names {
         (strip_domain(head, project).is_none() && full.parse::<Hostname>().is_ok()).then_some(full)
     }
 
-    /// Registers a name for an address of this host, and in a project also its full name. `container` is the result of
-    /// [`Tags::mark`]. Names outside the local domain are logged and ignored.
+    /// Registers a name for an address of this host, and in a project also its full name.
+    /// `container` is the result of [`EntryTags::mark`]. Names outside the local domain are logged
+    /// and ignored.
     ///
     /// # Errors
     /// See [`NameError`].
@@ -357,11 +373,15 @@ impl Names {
         let (owner, _) = NameScope::split(container);
         // The entries of one name and container are adjacent, whatever their scope.
         let lowest = std::net::Ipv4Addr::UNSPECIFIED.into();
-        let first = Id::new(owner, self.local_peer, lowest, &hostname);
+        let first = DnsEntryId::new(owner, self.local_peer, lowest, &hostname);
         let is_rescoped = first.is_some_and(|first| {
-            let same = self.entries.range::<Id, _>(&first..).take_while(|(id, _)| {
-                (id.lower(), id.origin(), id.container()) == (first.lower(), first.origin(), owner)
-            });
+            let same = self
+                .entries
+                .range::<DnsEntryId, _>(&first..)
+                .take_while(|(id, _)| {
+                    (id.lower(), id.origin(), id.container())
+                        == (first.lower(), first.origin(), owner)
+                });
             let mut live = same.filter(|(_, stored)| stored.state.is_live());
             live.any(|(id, _)| {
                 id.hostname() == hostname && id.ip() == addr && id.marked_container() != container
@@ -369,7 +389,7 @@ impl Names {
         });
 
         if is_rescoped {
-            let earlier = Filter {
+            let earlier = NameFilter {
                 container: Some(owner.to_owned()),
                 addr: Some(addr),
                 name: Some(hostname.clone()),
@@ -391,7 +411,7 @@ impl Names {
         addr: IpAddr,
         hostname: &str,
     ) -> Result<(), NameError> {
-        let id = Id::new(container, self.local_peer, addr, hostname)
+        let id = DnsEntryId::new(container, self.local_peer, addr, hostname)
             .ok_or_else(|| NameError::Invalid(hostname.to_owned()))?;
         if self.withheld.addresses.contains(&addr) && !is_internal(&id) {
             return self.insert_withheld(Arc::new(id));
@@ -402,7 +422,7 @@ impl Names {
             Some((id, stored)) => {
                 let version = stored.state.next_version();
                 let tombstone = 0;
-                (id, State { version, tombstone })
+                (id, DnsEntryState { version, tombstone })
             }
             None if !self.make_room(out.now(), self.local_peer) => {
                 return Err(NameError::TooMany(MAX_PER_ORIGIN));
@@ -415,8 +435,8 @@ impl Names {
         Ok(())
     }
 
-    /// Replaces the entries of a container with ones that carry this readiness. The new ones are announced first, so that no
-    /// host lacks the names meanwhile.
+    /// Replaces the entries of a container with ones that carry this readiness. The new ones are
+    /// announced first, so that no host lacks the names meanwhile.
     pub fn set_readiness(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -433,7 +453,7 @@ impl Names {
 
         let mut replaced = Ids::new();
         for id in outdated {
-            let tags = Tags {
+            let tags = EntryTags {
                 is_unready,
                 ..id.tags()
             };
@@ -456,26 +476,27 @@ impl Names {
         }
     }
 
-    fn stored(&self, id: &Id) -> Option<(Arc<Id>, Stored)> {
+    fn stored(&self, id: &DnsEntryId) -> Option<(Arc<DnsEntryId>, StoredDnsEntry)> {
         let found = self.entries.get_key_value(id);
         found.map(|(id, stored)| (Arc::clone(id), *stored))
     }
 
-    pub(super) fn state(&self, id: &Id) -> Option<State> {
+    pub(super) fn state(&self, id: &DnsEntryId) -> Option<DnsEntryState> {
         self.entries.get(id).map(|stored| stored.state)
     }
 
-    fn is_live(&self, id: &Id) -> bool {
+    fn is_live(&self, id: &DnsEntryId) -> bool {
         let state = self.state(id).or_else(|| self.retained_state(id));
-        state.is_some_and(State::is_live)
+        state.is_some_and(DnsEntryState::is_live)
     }
 
-    pub(super) fn id_of_key(&self, key: u64) -> Option<&Arc<Id>> {
+    pub(super) fn id_of_key(&self, key: u64) -> Option<&Arc<DnsEntryId>> {
         self.by_key.get(&key)
     }
 
-    /// Returns the time since the deletion of an entry, accurate to one tick; zero for a live entry.
-    pub(super) fn age(&self, id: &Id) -> Duration {
+    /// Returns the time since the deletion of an entry, accurate to one tick; zero for a live
+    /// entry.
+    pub(super) fn age(&self, id: &DnsEntryId) -> Duration {
         let dead = self
             .entries
             .get(id)
@@ -489,8 +510,9 @@ impl Names {
         !self.shares.admits(origin, 1, Provenance::Relayed)
     }
 
-    /// Returns true if a peer may have one more entry. A full table drops tombstones early: a peer that had to
-    /// correct masses of forged names could otherwise not register names for 30 minutes.
+    /// Returns true if a peer may have one more entry. A full table drops tombstones early: a peer
+    /// that had to correct masses of forged names could otherwise not register names for 30
+    /// minutes.
     fn make_room(&mut self, now: Now, origin: PeerName) -> bool {
         if self.is_full(origin) && now >= self.next_make_room {
             self.next_make_room = now + ROOM_INTERVAL;
@@ -500,7 +522,7 @@ impl Names {
         !self.is_full(origin)
     }
 
-    fn set(&mut self, id: &Arc<Id>, state: State, expires: Now) {
+    fn set(&mut self, id: &Arc<DnsEntryId>, state: DnsEntryState, expires: Now) {
         if self.retained.remove(id).is_some() {
             self.mark_answer_changed(id);
         }
@@ -508,7 +530,7 @@ impl Names {
         self.drop_signature(id);
         let before = self
             .entries
-            .insert(Arc::clone(id), Stored { state, expires });
+            .insert(Arc::clone(id), StoredDnsEntry { state, expires });
 
         let key = id.key();
         self.checksum.add(key, state.record_version());
@@ -535,7 +557,7 @@ impl Names {
         }
     }
 
-    fn mark_answer_changed(&mut self, id: &Id) {
+    fn mark_answer_changed(&mut self, id: &DnsEntryId) {
         self.changed_answers.names.insert(Arc::clone(id.lower()));
         self.changed_answers.addrs.insert(id.ip());
         if id.hostname() == IPV4_ONLY_NAME {
@@ -546,14 +568,14 @@ impl Names {
         }
     }
 
-    fn index_address(&mut self, id: &Arc<Id>) {
+    fn index_address(&mut self, id: &Arc<DnsEntryId>) {
         self.by_addr
             .entry(id.ip())
             .or_default()
             .insert(Arc::clone(id));
     }
 
-    fn unindex_address(&mut self, id: &Id) {
+    fn unindex_address(&mut self, id: &DnsEntryId) {
         if let Some(ids) = self.by_addr.get_mut(&id.ip()) {
             ids.remove(id);
             if ids.is_empty() {
@@ -576,8 +598,8 @@ impl Names {
         }
     }
 
-    fn remove_entry(&mut self, id: &Arc<Id>) {
-        let Some(Stored { state, .. }) = self.entries.remove(id) else {
+    fn remove_entry(&mut self, id: &Arc<DnsEntryId>) {
+        let Some(StoredDnsEntry { state, .. }) = self.entries.remove(id) else {
             return;
         };
 

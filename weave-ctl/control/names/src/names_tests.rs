@@ -45,21 +45,21 @@ fn names() -> Names {
     Names::new(peer(0), "Weave.local")
 }
 
-fn hostnames(names: &Names) -> Vec<(&str, State)> {
+fn hostnames(names: &Names) -> Vec<(&str, DnsEntryState)> {
     names
         .entries()
         .map(|(id, state)| (id.hostname(), state))
         .collect()
 }
 
-fn state(version: u64, tombstone: i64) -> State {
-    State { version, tombstone }
+fn state(version: u64, tombstone: i64) -> DnsEntryState {
+    DnsEntryState { version, tombstone }
 }
 
-fn received(origin: usize, container: &str, name: &str, state: State) -> Received {
-    let id = Id::new(container, peer(origin), ip(1), name).unwrap();
+fn received(origin: usize, container: &str, name: &str, state: DnsEntryState) -> ReceivedDnsEntry {
+    let id = DnsEntryId::new(container, peer(origin), ip(1), name).unwrap();
     let age = Duration::ZERO;
-    Received {
+    ReceivedDnsEntry {
         signature: None,
         id,
         state,
@@ -76,7 +76,10 @@ fn containers_named_a(names: &Names) -> Vec<String> {
 
 /// Returns the peers that have registered the name `one`.
 fn origins_of_one(names: &Names) -> Vec<PeerName> {
-    names.answers("one.weave.local.").map(Id::origin).collect()
+    names
+        .answers("one.weave.local.")
+        .map(DnsEntryId::origin)
+        .collect()
 }
 
 /// Returns the containers of all live entries.
@@ -115,9 +118,9 @@ fn names_are_qualified_with_the_domain() {
 fn versions_increase_with_deletions_and_registrations() {
     let mut names = names();
     let mut out = context();
-    let by_name = Filter {
+    let by_name = NameFilter {
         name: Some("one.weave.local".to_owned()),
-        ..Filter::default()
+        ..NameFilter::default()
     };
 
     names
@@ -136,9 +139,9 @@ fn versions_increase_with_deletions_and_registrations() {
     assert_eq!(
         names.remove(
             &mut out,
-            &Filter {
+            &NameFilter {
                 name: other,
-                ..Filter::default()
+                ..NameFilter::default()
             }
         ),
         0
@@ -171,7 +174,7 @@ fn filter_fields_are_combined() {
         names.register(&mut out, container, ip(addr), name).unwrap();
     }
 
-    let filter = |container: Option<&str>, addr: Option<u8>, name: Option<&str>| Filter {
+    let filter = |container: Option<&str>, addr: Option<u8>, name: Option<&str>| NameFilter {
         container: container.map(str::to_owned),
         addr: addr.map(ip),
         name: name.map(str::to_owned),
@@ -232,19 +235,19 @@ fn deleted_names_are_not_answered() {
     assert_eq!(changed.names.len(), 2);
     assert_eq!(names.take_changed_answers(), ChangedAnswers::default());
     assert_eq!(
-        names.reverse(ip(1)).map(Id::hostname),
+        names.reverse(ip(1)).map(DnsEntryId::hostname),
         Some("one.weave.local.")
     );
 
     names.remove(
         &mut out,
-        &Filter {
+        &NameFilter {
             name: Some("one.weave.local".to_owned()),
-            ..Filter::default()
+            ..NameFilter::default()
         },
     );
     assert_eq!(
-        names.reverse(ip(1)).map(Id::hostname),
+        names.reverse(ip(1)).map(DnsEntryId::hostname),
         Some("One.weave.local.")
     );
 
@@ -256,7 +259,7 @@ fn deleted_names_are_not_answered() {
         "the peer may only be restarting"
     );
     assert_eq!(
-        names.reverse(ip(1)).map(Id::hostname),
+        names.reverse(ip(1)).map(DnsEntryId::hostname),
         Some("zwei.weave.local."),
         "current entries come first"
     );
@@ -265,7 +268,7 @@ fn deleted_names_are_not_answered() {
     names.mark_departed(&out, peer(1));
     assert_eq!(origins_of_one(&names), []);
     assert_eq!(
-        names.reverse(ip(1)).map(Id::hostname),
+        names.reverse(ip(1)).map(DnsEntryId::hostname),
         Some("zwei.weave.local.")
     );
     assert_eq!(names.reverse(ip(2)), None);
@@ -296,7 +299,7 @@ fn names_that_a_returning_peer_has_forgotten_end_early() {
     names.merge_entry(&out, received(1, "new", WEB, state(0, 0)), &mut result);
     for (seconds, expected) in [(5, "new old away"), (10, "new away")] {
         names.expire_retained(Duration::from_secs(seconds));
-        let containers: Vec<_> = names.answers(WEB).map(Id::container).collect();
+        let containers: Vec<_> = names.answers(WEB).map(DnsEntryId::container).collect();
         assert_eq!(containers.join(" "), expected);
     }
 }
@@ -305,7 +308,7 @@ fn names_that_a_returning_peer_has_forgotten_end_early() {
 fn own_entries_win_over_received_ones() {
     let mut names = names();
     let mut out = context();
-    let merge = |names: &mut Names, name: &str, state: State| {
+    let merge = |names: &mut Names, name: &str, state: DnsEntryState| {
         let mut result = MergeResult::default();
         names.merge_entry(&out, received(0, "c", name, state), &mut result);
         (result.corrected.len(), result.merged.len())
@@ -367,7 +370,7 @@ fn tombstones_expire_by_age_despite_wrong_clocks() {
     let mut names = names();
     let mut out = context();
     let mut result = MergeResult::default();
-    let aged = |name: &str, tombstone, age: Duration| Received {
+    let aged = |name: &str, tombstone, age: Duration| ReceivedDnsEntry {
         age,
         ..received(1, "c", name, state(1, tombstone))
     };
@@ -551,10 +554,11 @@ fn peers_know_the_ipv6_ranges_of_each_other() {
         (1, "fd77::5".to_owned())
     );
 
-    // The entry of a range is not an ordinary name: it is not listed, not saved, and not matched by a filter.
+    // The entry of a range is not an ordinary name: it is not listed, not saved, and not matched by
+    // a filter.
     assert_eq!(ours.names().count(), 1);
     assert!(theirs.take_changes().is_empty());
-    assert_eq!(theirs.remove(&mut out, &Filter::default()), 0);
+    assert_eq!(theirs.remove(&mut out, &NameFilter::default()), 0);
 
     ours.on_peer_removed(&mut out, peer(1), "");
     assert_eq!(ours.ipv6_ranges(), known);
@@ -574,7 +578,10 @@ fn readiness_changes_all_entries_of_one_container() {
     ] {
         names.set_readiness(&mut out, "a", readiness);
         for name in ["db.weave.local.", "db.shop.weave.local."] {
-            let found: Vec<_> = names.answers(name).map(Id::marked_container).collect();
+            let found: Vec<_> = names
+                .answers(name)
+                .map(DnsEntryId::marked_container)
+                .collect();
             assert_eq!(found, [expected, "b#ns=shop"]);
         }
     }

@@ -1,48 +1,50 @@
-//! Decides which addresses a client gets for a name, and which name for an address (control.md 2.9). No I/O.
+//! Decides which addresses a client gets for a name, and which name for an address (control.md
+//! 2.9). No I/O.
 //!
-//! Names are in wire format and in lower case. The *head* of a name is its labels, without the local domain and without
-//! the final zero.
+//! Names are in wire format and in lower case. The *head* of a name is its labels, without the
+//! local domain and without the final zero.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weave_membership::roster::Host;
+use weave_membership::roster::RosterHost;
 use weave_types::network::Network;
 
 use crate::authority::is_public_suffix;
-use crate::containers::{Asker, Link, Membership};
+use crate::containers::{ContainerLink, DnsClient, NetworkMembership};
 use crate::entry::NameScope;
-use crate::gaps::Gaps;
-use crate::view::{Kind, Place, View};
-use crate::zone::{Answer, MAX_NAME, Zone, wire};
+use crate::gaps::ZoneGaps;
+use crate::view::{ClientNetwork, ClientNetworkKind, ClientView};
+use crate::zone::{MAX_NAME, Zone, ZoneAnswer, wire};
 
 /// Name that is looked up.
 #[derive(Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct WantedName<'a> {
     /// Labels without the local domain and the final zero.
     pub head: &'a [u8],
     /// Local domain.
     pub domain: &'a [u8],
-    /// Whether the asker has written the local domain.
+    /// Whether the querier has written the local domain.
     pub is_inside: bool,
     /// Whether the server takes the place of Docker's, and so answers all names that Docker would.
     pub beside_docker: bool,
     pub rival: OutsideRival,
 }
 
-/// What is known about an outside name that the asker may mean instead of a name of the cluster.
+/// What is known about an outside name that the querier may mean instead of a name of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutsideRival {
     None,
     /// Such a name exists, so only the entries that [may hide](Zone::may_hide) it count.
     Exists,
-    /// An egress rule of the asker has the name as an outside name, so no entry counts.
+    /// An egress rule of the querier has the name as an outside name, so no entry counts.
     InRule,
 }
 
-impl Wanted<'_> {
-    /// Returns whether the name has dots and is outside the local domain, so that it may be one of the Internet.
+impl WantedName<'_> {
+    /// Returns whether the name has dots and is outside the local domain, so that it may be one of
+    /// the Internet.
     #[must_use]
     pub fn is_outside(&self) -> bool {
         !self.is_inside && !is_single_label(self.head)
@@ -51,13 +53,15 @@ impl Wanted<'_> {
 
 /// Result of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum LookupOutcome {
     Found,
-    /// No container on the asker's networks has the name.
+    /// No container on the querier's networks has the name.
     Missing,
-    /// The name is missing, and the asker is only on internal networks: no other server may be asked.
+    /// The name is missing, and the querier is only on internal networks: no other server may be
+    /// asked.
     NoExit,
-    /// Only other projects or services have the name. Docker's server, which knows neither, must not be asked.
+    /// Only other projects or services have the name. Docker's server, which knows neither, must
+    /// not be asked.
     Foreign,
     /// The answer depends on something that is not known yet.
     Undecided,
@@ -133,35 +137,35 @@ fn without_project<'a>(head: &'a [u8], scope: &NameScope) -> Option<&'a [u8]> {
 }
 
 /// Returns whether a head is `NAME.PROJECT` for the project of an answer.
-fn is_full_name(head: &[u8], answer: &Answer) -> bool {
+fn is_full_name(head: &[u8], answer: &ZoneAnswer) -> bool {
     without_project(head, &answer.scope).is_some()
 }
 
 /// One lookup. Its steps return whether they have found answers.
-struct Search<'a> {
+struct ZoneSearch<'a> {
     zone: &'a Zone,
-    wanted: Wanted<'a>,
-    found: &'a mut Vec<Answer>,
+    wanted: WantedName<'a>,
+    found: &'a mut Vec<ZoneAnswer>,
     /// Whether other hosts have yet to send a name that was tried.
     is_incomplete: bool,
-    /// See [`Outcome::Foreign`].
+    /// See [`LookupOutcome::Foreign`].
     is_foreign: bool,
     /// Container that asks; `None` for the host.
-    view: Option<&'a View<'a>>,
-    projects: Projects,
+    view: Option<&'a ClientView<'a>>,
+    projects: ProjectFilter,
 }
 
 /// Projects whose names a step of a lookup takes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Projects {
-    /// Only the asker's. Containers without a project count as one project.
+enum ProjectFilter {
+    /// Only the querier's. Containers without a project count as one project.
     Own,
     All,
 }
 
-impl<'a> Search<'a> {
+impl<'a> ZoneSearch<'a> {
     /// Returns the entries of a name on all networks.
-    fn entries(&mut self, head: &[u8]) -> &'a [Answer] {
+    fn entries(&mut self, head: &[u8]) -> &'a [ZoneAnswer] {
         let mut buffer = [0; MAX_NAME];
         let Some(name) = buffer.get_mut(..head.len() + self.wanted.domain.len()) else {
             return &[];
@@ -175,7 +179,7 @@ impl<'a> Search<'a> {
         self.zone.answers(name)
     }
 
-    fn take(&mut self, head: &[u8], is_wanted: impl Fn(&Answer) -> bool) -> bool {
+    fn take(&mut self, head: &[u8], is_wanted: impl Fn(&ZoneAnswer) -> bool) -> bool {
         for answer in self.entries(head) {
             if is_wanted(answer) && self.admits(head, answer) {
                 self.found.push(answer.clone());
@@ -184,11 +188,11 @@ impl<'a> Search<'a> {
         !self.found.is_empty()
     }
 
-    /// Returns whether the asker gets an entry for `head` that is on one of its networks.
-    fn admits(&self, head: &[u8], answer: &Answer) -> bool {
+    /// Returns whether the querier gets an entry for `head` that is on one of its networks.
+    fn admits(&self, head: &[u8], answer: &ZoneAnswer) -> bool {
         if let Some(view) = self.view
             && ![view.scope, &NameScope::WeaveNet].contains(&&answer.scope)
-            && (self.projects == Projects::Own || self.is_usurper(head, answer, view))
+            && (self.projects == ProjectFilter::Own || self.is_usurper(head, answer, view))
         {
             return false;
         }
@@ -197,9 +201,10 @@ impl<'a> Search<'a> {
             && (is_single_label(head) || self.admits_dotted(head, answer))
     }
 
-    /// Returns whether a host with a scope offers a name that the client's project declares, links to, or has recently had. While that project's own service
-    /// is down, its clients must not end up on a host that may not run it.
-    fn is_usurper(&self, head: &[u8], answer: &Answer, view: &View<'_>) -> bool {
+    /// Returns whether a host with a scope offers a name that the client's project declares, links
+    /// to, or has recently had. While that project's own service is down, its clients must not end
+    /// up on a host that may not run it.
+    fn is_usurper(&self, head: &[u8], answer: &ZoneAnswer, view: &ClientView<'_>) -> bool {
         if !self.zone.is_from_scoped_host(answer) {
             return false;
         }
@@ -212,7 +217,8 @@ impl<'a> Search<'a> {
         is_link_alias || is_declared || self.was_in_project(head, view.scope)
     }
 
-    /// Returns whether a project has recently had a name, in the cluster or on a bridge of this host.
+    /// Returns whether a project has recently had a name, in the cluster or on a bridge of this
+    /// host.
     fn was_in_project(&self, head: &[u8], scope: &NameScope) -> bool {
         let zone = self.zone;
 
@@ -224,7 +230,7 @@ impl<'a> Search<'a> {
                 .contains(scope, &[head, &[0]].concat())
     }
 
-    fn yields_to_outside(&self, answer: &Answer) -> bool {
+    fn yields_to_outside(&self, answer: &ZoneAnswer) -> bool {
         let scope = self.view.map(|view| view.scope);
 
         self.wanted.rival == OutsideRival::Exists
@@ -233,9 +239,9 @@ impl<'a> Search<'a> {
                 .may_hide(answer, &text_of(self.wanted.head), scope)
     }
 
-    /// Returns whether the asker gets an entry whose name has dots. Whoever may use a named network can choose any name there,
-    /// so that name must stand for nothing beyond the network.
-    fn admits_dotted(&self, head: &[u8], answer: &Answer) -> bool {
+    /// Returns whether the querier gets an entry whose name has dots. Whoever may use a named
+    /// network can choose any name there, so that name must stand for nothing beyond the network.
+    fn admits_dotted(&self, head: &[u8], answer: &ZoneAnswer) -> bool {
         let Some(network) = answer.tags.network.as_deref() else {
             return true;
         };
@@ -251,12 +257,12 @@ impl<'a> Search<'a> {
             return false;
         }
 
-        // Or it may be `NAME.NETWORK` for another network of the asker.
+        // Or it may be `NAME.NETWORK` for another network of the querier.
         let suffixes = splits(self.wanted.head);
         let mut others = view
             .places
             .iter()
-            .filter(|place| place.kind != Kind::Named(network));
+            .filter(|place| place.kind != ClientNetworkKind::Named(network));
         let is_own_project = answer.scope == *view.scope && view.scope.project().is_some();
         is_own_project
             || !others.any(|place| {
@@ -266,8 +272,9 @@ impl<'a> Search<'a> {
             })
     }
 
-    /// Returns whether a suffix may stand for a project or network that the asker has not chosen. Any member can create one, and
-    /// through the search list `example.com.weave.local` stands for `example.com`.
+    /// Returns whether a suffix may stand for a project or network that the querier has not chosen.
+    /// Any member can create one, and through the search list `example.com.weave.local` stands for
+    /// `example.com`.
     fn may_qualify(&self, suffix: &[u8]) -> bool {
         let label = suffix
             .get(1..)
@@ -277,7 +284,7 @@ impl<'a> Search<'a> {
     }
 
     /// Tries the whole name, then `NAME.NETWORK`, then `NAME.PROJECT.DOMAIN`.
-    fn for_container(&mut self, view: &'a View<'a>) -> bool {
+    fn for_container(&mut self, view: &'a ClientView<'a>) -> bool {
         self.view = Some(view);
         if self.on_first(self.wanted.head, &view.places, view.scope) {
             return true;
@@ -288,7 +295,7 @@ impl<'a> Search<'a> {
                 if spells(suffix, place.name) && self.on_first(name, &[*place], view.scope) {
                     return true;
                 }
-                if let Kind::Named(network) = place.kind
+                if let ClientNetworkKind::Named(network) = place.kind
                     && self.wanted.is_inside
                     && self.may_qualify(suffix)
                     && self.take(name, |answer| {
@@ -303,16 +310,17 @@ impl<'a> Search<'a> {
         false
     }
 
-    /// Takes the answers of the first network on which the asker's project has a name, or else of the first on which any has.
-    /// Links come before all names, and hide those of their network.
-    fn on_first(&mut self, head: &[u8], places: &[Place<'_>], scope: &NameScope) -> bool {
-        const ORDER: [Projects; 2] = [Projects::Own, Projects::All];
+    /// Takes the answers of the first network on which the querier's project has a name, or else of
+    /// the first on which any has. Links come before all names, and hide those of their network.
+    fn on_first(&mut self, head: &[u8], places: &[ClientNetwork<'_>], scope: &NameScope) -> bool {
+        const ORDER: [ProjectFilter; 2] = [ProjectFilter::Own, ProjectFilter::All];
 
         for projects in ORDER {
             self.projects = projects;
 
             for place in places {
-                // The last link wins, as in Docker. Compose lists the links to local replicas before the link to the service.
+                // The last link wins, as in Docker. Compose lists the links to local replicas
+                // before the link to the service.
                 let link = place.links.iter().rfind(|link| spells(head, &link.alias));
                 if link.is_some_and(|link| self.through(link, place, scope)) {
                     return true;
@@ -334,14 +342,19 @@ impl<'a> Search<'a> {
         false
     }
 
-    fn through(&mut self, link: &Link, place: &Place<'_>, scope: &NameScope) -> bool {
+    fn through(
+        &mut self,
+        link: &ContainerLink,
+        place: &ClientNetwork<'_>,
+        scope: &NameScope,
+    ) -> bool {
         let target = wire(&link.target.to_ascii_lowercase()).unwrap_or_default();
         let Some((_, target)) = target.split_last() else {
             return false;
         };
 
         match place.kind {
-            Kind::Named(network) if link.is_service => {
+            ClientNetworkKind::Named(network) if link.is_service => {
                 // Docker's server would follow the link to any container with that name.
                 self.is_foreign |= self
                     .entries(target)
@@ -355,27 +368,30 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn on(&mut self, head: &[u8], place: &Place<'_>, scope: &NameScope) -> bool {
+    fn on(&mut self, head: &[u8], place: &ClientNetwork<'_>, scope: &NameScope) -> bool {
         match place.kind {
-            Kind::Named(network) => self.take(head, |answer| answer.is_on(network)),
-            Kind::Default
-                if self.projects == Projects::Own && !self.has_on_default(head, scope) =>
+            ClientNetworkKind::Named(network) => self.take(head, |answer| answer.is_on(network)),
+            ClientNetworkKind::Default
+                if self.projects == ProjectFilter::Own && !self.has_on_default(head, scope) =>
             {
                 false
             }
-            Kind::Default => self.on_default(head, scope),
-            Kind::Docker if self.wanted.is_inside || !self.wanted.beside_docker => false,
-            Kind::Docker => {
-                let only = (self.projects == Projects::Own).then_some(scope);
+            ClientNetworkKind::Default => self.on_default(head, scope),
+            ClientNetworkKind::Docker if self.wanted.is_inside || !self.wanted.beside_docker => {
+                false
+            }
+            ClientNetworkKind::Docker => {
+                let only = (self.projects == ProjectFilter::Own).then_some(scope);
                 let addresses = self.zone.containers.addresses_on(place.name, head, only);
                 self.found
-                    .extend(addresses.into_iter().map(Answer::of_docker));
+                    .extend(addresses.into_iter().map(ZoneAnswer::of_docker));
                 !self.found.is_empty()
             }
         }
     }
 
-    /// Returns whether a project has a name on the default network. Names without a project are everybody's there.
+    /// Returns whether a project has a name on the default network. Names without a project are
+    /// everybody's there.
     fn has_on_default(&mut self, head: &[u8], scope: &NameScope) -> bool {
         let zone = self.zone;
         let mut entries = self.entries(head).iter();
@@ -409,14 +425,15 @@ impl<'a> Search<'a> {
             }
         }
 
-        // Weave Net's hosts know the asker's own service only by its short name.
+        // Weave Net's hosts know the querier's own service only by its short name.
         if is_inside && let Some(short) = without_project(head, own) {
             return self.take(short, |answer| answer.scope == NameScope::WeaveNet);
         }
         !self.found.is_empty()
     }
 
-    /// Tries the default network, then `NAME.NETWORK` and `NAME.PROJECT`, then a short name with only one meaning.
+    /// Tries the default network, then `NAME.NETWORK` and `NAME.PROJECT`, then a short name with
+    /// only one meaning.
     fn for_host(&mut self) -> bool {
         let head = self.wanted.head;
         if self.on_default(head, &NameScope::Plain) {
@@ -435,7 +452,8 @@ impl<'a> Search<'a> {
                 continue;
             }
 
-            // A host with a scope chooses the names of its networks. If only such hosts have the name there, a project comes first.
+            // A host with a scope chooses the names of its networks. If only such hosts have the
+            // name there, a project comes first.
             let prefers_network = self.entries(name).iter().any(|answer| {
                 zone.is_active(answer)
                     && names_network(suffix, answer)
@@ -452,7 +470,8 @@ impl<'a> Search<'a> {
             }
         }
 
-        // A host with a scope must not answer for another project's short name, nor make it ambiguous.
+        // A host with a scope must not answer for another project's short name, nor make it
+        // ambiguous.
         if !is_single_label(head)
             || !self.take(head, |answer| {
                 zone.is_active(answer) && !zone.is_from_scoped_host(answer)
@@ -476,7 +495,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns whether the answer may depend on who asks.
-    fn needs_asker(&mut self) -> bool {
+    fn needs_querier(&mut self) -> bool {
         let head = self.wanted.head;
         if !self.wanted.is_outside()
             || (self.wanted.beside_docker && !self.entries(head).is_empty())
@@ -492,67 +511,68 @@ impl<'a> Search<'a> {
         })
     }
 
-    fn run(&mut self, asker: Asker, view: &'a View<'a>) -> Outcome {
+    fn run(&mut self, querier: DnsClient, view: &'a ClientView<'a>) -> LookupOutcome {
         let zone = self.zone;
-        if (zone.containers.is_unknown(asker) || zone.awaits_docker) && self.needs_asker() {
-            return Outcome::Undecided;
+        if (zone.containers.is_unknown(querier) || zone.awaits_docker) && self.needs_querier() {
+            return LookupOutcome::Undecided;
         }
 
         if self.wanted.rival == OutsideRival::InRule {
             // Docker's server would answer with a container of this host.
             return if view.has_exit() {
-                Outcome::Foreign
+                LookupOutcome::Foreign
             } else {
-                Outcome::NoExit
+                LookupOutcome::NoExit
             };
         }
 
-        let is_found = if asker == Asker::Host {
+        let is_found = if querier == DnsClient::Host {
             self.for_host()
         } else {
             self.for_container(view)
         };
 
         if self.is_incomplete {
-            return Outcome::Undecided;
+            return LookupOutcome::Undecided;
         }
         if is_found {
-            return Outcome::Found;
+            return LookupOutcome::Found;
         }
 
         // Queries that may be for Internet names are never delayed.
         let may_wait = !self.wanted.is_outside() || !view.has_exit();
-        if may_wait && (!matches!(zone.gaps, Gaps::Nothing) || view.expects_neighbour(zone)) {
-            Outcome::Undecided
+        if may_wait && (!matches!(zone.gaps, ZoneGaps::Nothing) || view.expects_neighbour(zone)) {
+            LookupOutcome::Undecided
         } else if self.is_foreign {
-            Outcome::Foreign
+            LookupOutcome::Foreign
         } else {
             view.missing()
         }
     }
 }
 
-fn names_network(suffix: &[u8], answer: &Answer) -> bool {
+fn names_network(suffix: &[u8], answer: &ZoneAnswer) -> bool {
     let network = answer.tags.network.as_ref();
     network.is_some_and(|network| spells(suffix, network.name.as_str()))
 }
 
-/// Returns whether two answers for one name stand for replicas, or for one container on two networks.
-fn is_same_service(a: &Answer, b: &Answer) -> bool {
+/// Returns whether two answers for one name stand for replicas, or for one container on two
+/// networks.
+fn is_same_service(a: &ZoneAnswer, b: &ZoneAnswer) -> bool {
     let is_same_container = a.tags.is_primary && b.tags.is_primary && a.origin == b.origin;
     a.scope == b.scope
         && (a.scope.project().is_some() || a.tags.network == b.tags.network || is_same_container)
 }
 
 /// Keeps one address of each replica, if possible on a network that is not internal.
-fn keep_one_network(answers: &mut Vec<Answer>) {
+fn keep_one_network(answers: &mut Vec<ZoneAnswer>) {
     if let Some(best) = answers.iter().map(network_rank).min() {
         answers.retain(|answer| network_rank(answer) == best);
     }
 }
 
 /// Orders answers by their network: the default network first, and internal networks last.
-fn network_rank(answer: &Answer) -> Option<(bool, Arc<Network>)> {
+fn network_rank(answer: &ZoneAnswer) -> Option<(bool, Arc<Network>)> {
     answer
         .tags
         .network
@@ -560,83 +580,98 @@ fn network_rank(answer: &Answer) -> Option<(bool, Arc<Network>)> {
         .map(|network| (network.internal, network))
 }
 
-impl Answer {
+impl ZoneAnswer {
     fn is_on(&self, network: &Network) -> bool {
         self.tags.network.as_deref() == Some(network)
     }
 }
 
 impl Zone {
-    /// Replaces the content of `found` with the answers that an asker gets. There are some only with [`Outcome::Found`].
-    pub fn resolve(&self, wanted: Wanted<'_>, asker: Asker, found: &mut Vec<Answer>) -> Outcome {
+    /// Replaces the content of `found` with the answers that a querier gets. There are some only
+    /// with [`LookupOutcome::Found`].
+    pub fn resolve(
+        &self,
+        wanted: WantedName<'_>,
+        querier: DnsClient,
+        found: &mut Vec<ZoneAnswer>,
+    ) -> LookupOutcome {
         found.clear();
-        let view = View::of(self, asker);
-        let outcome = self.search(wanted, found).run(asker, &view);
-        if outcome != Outcome::Found {
+        let view = ClientView::of(self, querier);
+        let outcome = self.search(wanted, found).run(querier, &view);
+        if outcome != LookupOutcome::Found {
             found.clear();
         }
         keep_ready(found);
         outcome
     }
 
-    /// Like [`Self::resolve`] for this host, but does not wait for Docker or for names that were never seen. With
-    /// [`Outcome::Undecided`], `found` has the answers so far.
-    pub(crate) fn resolve_now(&self, wanted: Wanted<'_>, found: &mut Vec<Answer>) -> Outcome {
+    /// Like [`Self::resolve`] for this host, but does not wait for Docker or for names that were
+    /// never seen. With [`LookupOutcome::Undecided`], `found` has the answers so far.
+    pub(crate) fn resolve_now(
+        &self,
+        wanted: WantedName<'_>,
+        found: &mut Vec<ZoneAnswer>,
+    ) -> LookupOutcome {
         let mut search = self.search(wanted, found);
         let outcome = if search.for_host() {
-            Outcome::Found
+            LookupOutcome::Found
         } else if search.is_foreign {
-            return Outcome::Foreign;
+            return LookupOutcome::Foreign;
         } else {
-            Outcome::Missing
+            LookupOutcome::Missing
         };
 
         keep_ready(search.found);
         if search.is_incomplete {
-            Outcome::Undecided
+            LookupOutcome::Undecided
         } else {
             outcome
         }
     }
 
-    fn search<'a>(&'a self, wanted: Wanted<'a>, found: &'a mut Vec<Answer>) -> Search<'a> {
-        Search {
+    fn search<'a>(
+        &'a self,
+        wanted: WantedName<'a>,
+        found: &'a mut Vec<ZoneAnswer>,
+    ) -> ZoneSearch<'a> {
+        ZoneSearch {
             zone: self,
             wanted,
             found,
             is_incomplete: false,
             is_foreign: false,
             view: None,
-            projects: Projects::All,
+            projects: ProjectFilter::All,
         }
     }
 
-    /// Returns the name that an asker gets for an address, in its original letter case.
+    /// Returns the name that a querier gets for an address, in its original letter case.
     ///
     /// # Errors
     /// The reason why there is none.
     pub fn name_of(
         &self,
         address: IpAddr,
-        asker: Asker,
+        querier: DnsClient,
         domain: &[u8],
-    ) -> Result<Vec<u8>, Outcome> {
-        let view = View::of(self, asker);
+    ) -> Result<Vec<u8>, LookupOutcome> {
+        let view = ClientView::of(self, querier);
         let Some(entry) = self.reverse(address) else {
             if self.gaps.may_name(address) {
-                return Err(Outcome::Undecided);
+                return Err(LookupOutcome::Undecided);
             }
-            // Docker's server knows these names too, but is not asked for a container without an exit.
+            // Docker's server knows these names too, but is not asked for a container without an
+            // exit.
             let mut places = view.places.iter();
             let name = places.find_map(|place| self.containers.name_on(place.name, address));
             return name.ok_or(view.missing());
         };
 
-        if self.containers.is_unknown(asker) {
-            return Err(Outcome::Undecided);
+        if self.containers.is_unknown(querier) {
+            return Err(LookupOutcome::Undecided);
         }
         let network = entry.tags.network.as_deref();
-        if asker != Asker::Host && !view.is_on(network) {
+        if querier != DnsClient::Host && !view.is_on(network) {
             return Err(view.missing());
         }
 
@@ -647,7 +682,7 @@ impl Zone {
         let mut name = entry.name.to_vec();
         name.truncate(name.len().saturating_sub(domain.len()));
         name.extend(wire(network.name.as_str()).ok_or(view.missing())?);
-        if asker == Asker::Host {
+        if querier == DnsClient::Host {
             name.pop();
             name.extend(domain);
         }
@@ -658,12 +693,13 @@ impl Zone {
         Ok(name)
     }
 
-    /// Returns the names, with their final zero, for which Docker's server may lead an asker to a container that WeaveDNS
-    /// would not: it knows no projects, and passes over a network that has the name only on other hosts.
+    /// Returns the names, with their final zero, for which Docker's server may lead a querier to a
+    /// container that WeaveDNS would not: it knows no projects, and passes over a network that has
+    /// the name only on other hosts.
     #[must_use]
-    pub fn unsafe_with_docker(&self, asker: Asker, domain: &[u8]) -> Vec<Vec<u8>> {
-        let view = View::of(self, asker);
-        let places = Place::all_of_docker(self, asker);
+    pub fn unsafe_with_docker(&self, querier: DnsClient, domain: &[u8]) -> Vec<Vec<u8>> {
+        let view = ClientView::of(self, querier);
+        let places = ClientNetwork::all_of_docker(self, querier);
 
         let mut heads = BTreeSet::new();
         for (name, _) in self.all() {
@@ -676,8 +712,13 @@ impl Zone {
         let mut names = Vec::new();
         for head in &heads {
             let mut possible = self.answers_of_docker(head, domain, &places);
-            // Other projects count wherever the default network comes in Docker's order, which varies with its release.
-            if let Some(default) = view.places.iter().find(|place| place.kind == Kind::Default) {
+            // Other projects count wherever the default network comes in Docker's order, which
+            // varies with its release.
+            if let Some(default) = view
+                .places
+                .iter()
+                .find(|place| place.kind == ClientNetworkKind::Default)
+            {
                 let local = self.local_answers(head, domain, default).into_iter();
                 possible.extend(local.filter(|answer| answer.scope != *view.scope));
             }
@@ -685,7 +726,7 @@ impl Zone {
                 continue;
             }
 
-            let wanted = Wanted {
+            let wanted = WantedName {
                 head,
                 domain,
                 is_inside: false,
@@ -707,10 +748,15 @@ impl Zone {
         names
     }
 
-    /// Returns the servers to which Docker's server would pass a name on, from the host; `None` if it might do anything else.
+    /// Returns the servers to which Docker's server would pass a name on, from the host; `None` if
+    /// it might do anything else.
     #[must_use]
-    pub fn forwarders_of_docker(&self, wanted: Wanted<'_>, asker: Asker) -> Option<&[IpAddr]> {
-        let container = self.containers.find(asker)?;
+    pub fn forwarders_of_docker(
+        &self,
+        wanted: WantedName<'_>,
+        querier: DnsClient,
+    ) -> Option<&[IpAddr]> {
+        let container = self.containers.find(querier)?;
         let head = wanted.head;
         let suffixes = splits(head);
         let may_answer = !wanted.is_outside()
@@ -720,7 +766,7 @@ impl Zone {
                 .networks
                 .iter()
                 .any(|membership| may_have_name(membership, head, &suffixes))
-            || View::of(self, asker).expects_neighbour(self);
+            || ClientView::of(self, querier).expects_neighbour(self);
 
         // A container can forge its forwarders, but not its nameservers.
         if may_answer || container.forwarders.is_empty() || !container.nameservers.is_empty() {
@@ -729,8 +775,14 @@ impl Zone {
         Some(&container.forwarders)
     }
 
-    /// Returns what Docker's server answers on these networks. It tries all links, and then the names that they don't hide.
-    fn answers_of_docker(&self, head: &[u8], domain: &[u8], places: &[Place<'_>]) -> Vec<Answer> {
+    /// Returns what Docker's server answers on these networks. It tries all links, and then the
+    /// names that they don't hide.
+    fn answers_of_docker(
+        &self,
+        head: &[u8],
+        domain: &[u8],
+        places: &[ClientNetwork<'_>],
+    ) -> Vec<ZoneAnswer> {
         let mut linked = Vec::new();
         let mut direct = Vec::new();
         for place in places {
@@ -747,27 +799,32 @@ impl Zone {
     }
 
     /// Returns the containers of this host that Docker knows by a name on one network.
-    fn local_answers(&self, head: &[u8], domain: &[u8], place: &Place<'_>) -> Vec<Answer> {
+    fn local_answers(
+        &self,
+        head: &[u8],
+        domain: &[u8],
+        place: &ClientNetwork<'_>,
+    ) -> Vec<ZoneAnswer> {
         let name = [head, domain].concat();
         let local = self.answers(&name).iter().filter(|answer| answer.local);
         match place.kind {
-            Kind::Named(network) => local
+            ClientNetworkKind::Named(network) => local
                 .filter(|answer| answer.is_on(network))
                 .cloned()
                 .collect(),
-            Kind::Default => local
+            ClientNetworkKind::Default => local
                 .filter(|answer| self.is_on_default(answer) && !is_full_name(head, answer))
                 .cloned()
                 .collect(),
-            Kind::Docker => {
+            ClientNetworkKind::Docker => {
                 let addresses = self.containers.addresses_on(place.name, head, None);
-                addresses.into_iter().map(Answer::of_docker).collect()
+                addresses.into_iter().map(ZoneAnswer::of_docker).collect()
             }
         }
     }
 
     /// Returns whether two answers are equal, or lead to one container of this host.
-    fn is_same_container(&self, a: &Answer, b: &Answer) -> bool {
+    fn is_same_container(&self, a: &ZoneAnswer, b: &ZoneAnswer) -> bool {
         a == b
             || self
                 .container_id(a)
@@ -775,28 +832,28 @@ impl Zone {
     }
 
     /// Returns the ID of the container of this host to which an answer leads, if it is known.
-    fn container_id(&self, answer: &Answer) -> Option<&str> {
+    fn container_id(&self, answer: &ZoneAnswer) -> Option<&str> {
         let address = answer
             .addr
             .map(IpAddr::V4)
             .or(answer.ipv6.map(IpAddr::V6))?;
-        let container = self.containers.find(Asker::Address(address))?;
+        let container = self.containers.find(DnsClient::Address(address))?;
         Some(container.id.as_str()).filter(|id| !id.is_empty())
     }
 
     /// Returns whether an answer comes from another host that is limited to some projects.
     #[must_use]
-    pub fn is_from_scoped_host(&self, answer: &Answer) -> bool {
+    pub fn is_from_scoped_host(&self, answer: &ZoneAnswer) -> bool {
         let origin = self
             .members
             .as_ref()
             .and_then(|members| members.get(answer.origin));
 
-        !answer.local && origin.is_some_and(Host::has_scope)
+        !answer.local && origin.is_some_and(RosterHost::has_scope)
     }
 
     /// Returns whether an answer is on the default network, both for its origin and for this host.
-    fn is_on_default(&self, answer: &Answer) -> bool {
+    fn is_on_default(&self, answer: &ZoneAnswer) -> bool {
         answer.tags.network.is_none()
             && answer
                 .addr
@@ -804,7 +861,7 @@ impl Zone {
     }
 
     /// Returns whether an answer is on the network that has its network's name on this host.
-    fn is_active(&self, answer: &Answer) -> bool {
+    fn is_active(&self, answer: &ZoneAnswer) -> bool {
         let Some(network) = answer.tags.network.as_deref() else {
             return self.is_on_default(answer);
         };
@@ -813,8 +870,9 @@ impl Zone {
     }
 }
 
-/// Returns whether Docker's server may know `head` on a network. `suffixes` are the splits of `head`.
-fn may_have_name(membership: &Membership, head: &[u8], suffixes: &[(&[u8], &[u8])]) -> bool {
+/// Returns whether Docker's server may know `head` on a network. `suffixes` are the splits of
+/// `head`.
+fn may_have_name(membership: &NetworkMembership, head: &[u8], suffixes: &[(&[u8], &[u8])]) -> bool {
     // Other drivers may have names on other hosts, as Swarm's does.
     !membership.is_weave
         || membership
@@ -826,9 +884,9 @@ fn may_have_name(membership: &Membership, head: &[u8], suffixes: &[(&[u8], &[u8]
             .any(|(_, suffix)| spells(suffix, &membership.network))
 }
 
-/// Leaves out the replicas that are not ready, unless there are no others: those of a database must find each other to
-/// become healthy.
-fn keep_ready(answers: &mut Vec<Answer>) {
+/// Leaves out the replicas that are not ready, unless there are no others: those of a database must
+/// find each other to become healthy.
+fn keep_ready(answers: &mut Vec<ZoneAnswer>) {
     if answers
         .iter()
         .any(|answer| answer.reachable && !answer.tags.is_unready)

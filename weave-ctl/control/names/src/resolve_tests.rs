@@ -1,14 +1,15 @@
-//! Tests of names on named networks. An address is written as its last two bytes, the first of which tells the network.
+//! Tests of names on named networks. An address is written as its last two bytes, the first of
+//! which tells the network.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use weave_types::network::{Entry, Networks, State};
+use weave_types::network::{NetworkEntry, NetworkStanding, Networks};
 
 use super::*;
-use crate::containers::{Container, Link, Membership};
-use crate::entry::Tags;
+use crate::containers::{Container, ContainerLink, NetworkMembership};
+use crate::entry::EntryTags;
 
 const DOMAIN: &[u8] = b"\x05weave\x05local\0";
 const BACK: &str = "#net=back,10.40.1.0/24#internal";
@@ -19,26 +20,26 @@ fn ip(end: &str) -> IpAddr {
     format!("10.40.{end}").parse().unwrap()
 }
 
-fn tags(text: &str) -> Tags {
-    Tags::of(&format!("#ns={text}")).unwrap()
+fn tags(text: &str) -> EntryTags {
+    EntryTags::of(&format!("#ns={text}")).unwrap()
 }
 
 fn add(zone: &mut Zone, name: &str, end: &str, project: &str, tagged: &str) {
     let name = format!("{name}.weave.local.");
     let mut all = zone.answers(&wire(&name).unwrap()).to_vec();
-    all.push(Answer {
+    all.push(ZoneAnswer {
         scope: NameScope::of(project),
         tags: tags(tagged),
-        ..Answer::of_docker(ip(end))
+        ..ZoneAnswer::of_docker(ip(end))
     });
     zone.set(&name, all);
     zone.set_reverse(ip(end), Some((&name, NameScope::of(project), tags(tagged))));
 }
 
 fn zone() -> Zone {
-    let entry = |text: &str| Entry {
+    let entry = |text: &str| NetworkEntry {
         network: Arc::unwrap_or_clone(tags(text).network.unwrap()),
-        state: State::Active,
+        state: NetworkStanding::Active,
         created: 0,
         users: Vec::new(),
         local: BTreeSet::new(),
@@ -89,22 +90,23 @@ fn zone() -> Zone {
     zone
 }
 
-/// Resolves a name for a client, and returns the addresses or the outcome as text. A `!` before the name means that one of the client's egress rules contains it.
-fn ask(zone: &Zone, asker: &str, name: &str) -> String {
+/// Resolves a name for a client, and returns the addresses or the outcome as text. A `!` before the
+/// name means that one of the client's egress rules contains it.
+fn ask(zone: &Zone, querier: &str, name: &str) -> String {
     let rival = if name.starts_with('!') {
         OutsideRival::InRule
     } else {
         OutsideRival::None
     };
-    let asker = match asker {
-        "host" => Asker::Host,
-        "?" => Asker::Unknown,
-        key => Asker::container(key),
+    let querier = match querier {
+        "host" => DnsClient::Host,
+        "?" => DnsClient::Unknown,
+        key => DnsClient::container(key),
     };
 
     let name = wire(name.trim_start_matches('!')).unwrap();
     let inside = name.strip_suffix(DOMAIN);
-    let wanted = Wanted {
+    let wanted = WantedName {
         head: inside.unwrap_or(&name[..name.len() - 1]),
         domain: DOMAIN,
         is_inside: inside.is_some(),
@@ -113,7 +115,7 @@ fn ask(zone: &Zone, asker: &str, name: &str) -> String {
     };
 
     let mut found = Vec::new();
-    let outcome = zone.resolve(wanted, asker, &mut found);
+    let outcome = zone.resolve(wanted, querier, &mut found);
     if found.is_empty() {
         return format!("{outcome:?}");
     }
@@ -128,7 +130,7 @@ fn ask(zone: &Zone, asker: &str, name: &str) -> String {
 #[test]
 fn names_are_answered_on_shared_networks_only() {
     let zone = zone();
-    for (asker, name, expected) in [
+    for (querier, name, expected) in [
         ("inner", "db", "1.1"),
         ("inner", "db.weave.local", "1.1"),
         ("inner", "db.shop.weave.local", "1.1"),
@@ -153,19 +155,23 @@ fn names_are_answered_on_shared_networks_only() {
         ("?", "db.back", "Undecided"),
         ("?", "example.org", "Missing"),
     ] {
-        assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
+        assert_eq!(
+            ask(&zone, querier, name),
+            expected,
+            "{querier} asks for {name}"
+        );
     }
 
-    let reverse = |asker: &str| zone.name_of(ip("1.1"), Asker::container(asker), DOMAIN);
+    let reverse = |querier: &str| zone.name_of(ip("1.1"), DnsClient::container(querier), DOMAIN);
     assert_eq!(reverse("inner").unwrap(), b"\x02db\x04back\0");
-    assert_eq!(reverse("default"), Err(Outcome::Missing));
+    assert_eq!(reverse("default"), Err(LookupOutcome::Missing));
 }
 
 #[test]
 fn a_name_with_dots_means_nothing_beyond_its_network() {
     let mut zone = zone();
     add(&mut zone, "db.back", "2.66", "wiki", FRONT);
-    for (asker, name, expected) in [
+    for (querier, name, expected) in [
         ("both", "db.back", "1.1"),
         ("both", "!db.back", "Foreign"),
         ("both", "!www.example.com", "Foreign"),
@@ -174,12 +180,16 @@ fn a_name_with_dots_means_nothing_beyond_its_network() {
         ("default", "www.example.com", "Missing"),
         ("host", "www.example.com.weave.local", "Missing"),
     ] {
-        assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
+        assert_eq!(
+            ask(&zone, querier, name),
+            expected,
+            "{querier} asks for {name}"
+        );
     }
 }
 
 #[test]
-fn the_askers_project_comes_before_the_order_of_its_networks() {
+fn the_queriers_project_comes_before_the_order_of_its_networks() {
     let mut zone = zone();
     add(&mut zone, "db", "2.66", "wiki", FRONT);
     add(&mut zone, "docs", "2.67", "wiki", FRONT);
@@ -193,31 +203,31 @@ fn the_askers_project_comes_before_the_order_of_its_networks() {
 #[test]
 fn links_and_bridges_follow_the_order_of_docker() {
     let mut zone = zone();
-    let link = Link {
+    let link = ContainerLink {
         alias: "web".to_owned(),
         target: "DB".to_owned(),
         is_service: false,
     };
-    let replaced = Link {
+    let replaced = ContainerLink {
         target: "api".to_owned(),
         ..link.clone()
     };
-    let back = Membership {
+    let back = NetworkMembership {
         network: "back".to_owned(),
         addresses: vec![ip("1.8")],
         links: vec![replaced, link],
         is_weave: true,
-        ..Membership::default()
+        ..NetworkMembership::default()
     };
 
     for (network, priority, expected) in [("A", 0, "99.1"), ("z", 0, "2.2"), ("z", 1, "99.1")] {
-        let bridge = Membership {
+        let bridge = NetworkMembership {
             network: network.to_owned(),
             names: vec!["api".to_owned()],
             addresses: vec![ip("99.1")],
             has_gateway: true,
             priority,
-            ..Membership::default()
+            ..NetworkMembership::default()
         };
         let described = Container {
             id: "b".to_owned(),
@@ -235,17 +245,17 @@ fn links_and_bridges_follow_the_order_of_docker() {
 #[test]
 fn a_link_to_a_service_leads_to_no_other_container_with_its_name() {
     let mut zone = zone();
-    let link = Link {
+    let link = ContainerLink {
         alias: "database".to_owned(),
         target: "db".to_owned(),
         is_service: true,
     };
-    let back = Membership {
+    let back = NetworkMembership {
         network: "back".to_owned(),
         addresses: vec![ip("1.8")],
         links: vec![link],
         is_weave: true,
-        ..Membership::default()
+        ..NetworkMembership::default()
     };
     let described = Container {
         id: "b".to_owned(),
@@ -272,16 +282,16 @@ fn a_link_leads_into_the_own_project_on_whichever_network_that_is() {
         add(&mut zone, "shop-db-1", foreign, "wiki", foreign_network);
 
         // Compose gives the same links to each network.
-        let membership = |network: &str, end: &str| Membership {
+        let membership = |network: &str, end: &str| NetworkMembership {
             network: network.to_owned(),
             addresses: vec![ip(end)],
-            links: vec![Link {
+            links: vec![ContainerLink {
                 alias: "shop-db-1".to_owned(),
                 target: "shop-db-1".to_owned(),
                 is_service: false,
             }],
             is_weave: true,
-            ..Membership::default()
+            ..NetworkMembership::default()
         };
         let described = Container {
             id: "b".to_owned(),
@@ -324,13 +334,13 @@ fn a_missing_name_waits_for_a_starting_neighbour() {
 #[test]
 fn names_that_docker_would_answer_from_another_network_are_guarded() {
     let mut zone = zone();
-    let member = |network: &str, end: &str| Membership {
+    let member = |network: &str, end: &str| NetworkMembership {
         network: network.to_owned(),
         addresses: vec![ip(end)],
         is_weave: true,
-        ..Membership::default()
+        ..NetworkMembership::default()
     };
-    let bridge = Membership {
+    let bridge = NetworkMembership {
         names: vec!["www.example.com".to_owned()],
         is_weave: false,
         ..member("z", "99.1")
@@ -340,9 +350,9 @@ fn names_that_docker_would_answer_from_another_network_are_guarded() {
         networks: vec![member("back", "1.8"), member("Front.x", "2.8"), bridge],
         ..Container::default()
     };
-    zone.containers.set("asker", Some(described));
+    zone.containers.set("querier", Some(described));
 
-    let guarded = |zone: &Zone| zone.unsafe_with_docker(Asker::container("asker"), DOMAIN);
+    let guarded = |zone: &Zone| zone.unsafe_with_docker(DnsClient::container("querier"), DOMAIN);
 
     // Docker's server would mix the `web` of two projects.
     assert_eq!(guarded(&zone), [wire("web").unwrap().into_vec()]);
@@ -365,32 +375,32 @@ fn dockers_server_is_skipped_only_if_it_would_pass_the_name_on() {
     let is_skipped = |name: &str, change: fn(&mut Container)| {
         let mut container = Container {
             forwarders: vec![ip("0.53")],
-            networks: vec![Membership {
+            networks: vec![NetworkMembership {
                 network: "Front.x".to_owned(),
                 names: vec!["Alias.example".to_owned()],
                 addresses: vec![ip("2.9")],
-                links: vec![Link {
+                links: vec![ContainerLink {
                     alias: "link.example".to_owned(),
                     target: "web".to_owned(),
                     is_service: false,
                 }],
                 is_weave: true,
-                ..Membership::default()
+                ..NetworkMembership::default()
             }],
             ..Container::default()
         };
         change(&mut container);
 
         let mut zone = zone();
-        zone.containers.set("asker", Some(container));
-        let wanted = Wanted {
+        zone.containers.set("querier", Some(container));
+        let wanted = WantedName {
             head: &head_of(name),
             domain: DOMAIN,
             is_inside: false,
             beside_docker: true,
             rival: OutsideRival::None,
         };
-        zone.forwarders_of_docker(wanted, Asker::container("asker"))
+        zone.forwarders_of_docker(wanted, DnsClient::container("querier"))
             .is_some()
     };
 
@@ -406,7 +416,7 @@ fn dockers_server_is_skipped_only_if_it_would_pass_the_name_on() {
 
     assert!(!is_skipped("tasks.web", |container| container
         .networks
-        .push(Membership::default())));
+        .push(NetworkMembership::default())));
     assert!(!is_skipped("example.org", |container| container
         .nameservers
         .push(ip("0.54"))));

@@ -1,15 +1,17 @@
-//! Search lists, through which a member's name in the local domain can hide a name outside it (control.md 2.10).
+//! Search lists, through which a member's name in the local domain can hide a name outside it
+//! (control.md 2.10).
 //!
-//! With the search list `weave.local corp.example`, a resolver asks for `wiki.weave.local` before `wiki.corp.example`. With
-//! `ndots:2` it also asks for `example.dev.weave.local` before `example.dev`.
+//! With the search list `weave.local corp.example`, a resolver asks for `wiki.weave.local` before
+//! `wiki.corp.example`. With `ndots:2` it also asks for `example.dev.weave.local` before
+//! `example.dev`.
 
 use weave_types::hostname::{Hostname, strip_domain};
 
 use crate::authority::is_public_suffix;
-use crate::containers::Asker;
+use crate::containers::DnsClient;
 use crate::entry::NameScope;
-use crate::view::View;
-use crate::zone::{Answer, Zone};
+use crate::view::ClientView;
+use crate::zone::{Zone, ZoneAnswer};
 
 /// Maximum number of search domains that are read. A container can write its own `resolv.conf`.
 const MAX_DOMAINS: usize = 32;
@@ -19,7 +21,8 @@ const MAX_DOMAINS: usize = 32;
 pub struct SearchList {
     /// Search domains, in lower case and without a final dot.
     pub domains: Vec<String>,
-    /// Number of dots from which a name is tried as it is before the search domains; `None` if it is unknown.
+    /// Number of dots from which a name is tried as it is before the search domains; `None` if it
+    /// is unknown.
     pub ndots: Option<usize>,
 }
 
@@ -66,7 +69,8 @@ impl SearchList {
         }
     }
 
-    /// Returns the names that a resolver tries for `name`, in its order, in lower case and without a final dot.
+    /// Returns the names that a resolver tries for `name`, in its order, in lower case and without
+    /// a final dot.
     #[must_use]
     pub fn candidates(&self, name: &str) -> Vec<String> {
         let name = name.to_ascii_lowercase();
@@ -89,8 +93,8 @@ impl SearchList {
         all
     }
 
-    /// Returns the names in the search domains that an answer for `head` in the local `domain` may hide. Both are in lower case,
-    /// without a final dot.
+    /// Returns the names in the search domains that an answer for `head` in the local `domain` may
+    /// hide. Both are in lower case, without a final dot.
     #[must_use]
     pub fn hidden_by(&self, head: &str, domain: &str) -> Vec<OutsideName> {
         let mut names = Vec::new();
@@ -108,7 +112,8 @@ impl SearchList {
         names
     }
 
-    /// Returns `head` itself, if it has dots and the resolver may try it only after the local domain.
+    /// Returns `head` itself, if it has dots and the resolver may try it only after the local
+    /// domain.
     #[must_use]
     pub fn tried_last(&self, head: &str) -> Option<OutsideName> {
         let dots = head.matches('.').count();
@@ -132,13 +137,14 @@ impl OutsideName {
             name: name.to_owned(),
             // Some servers answer every single label.
             search_domain: top_level.is_none().then(String::new),
-            // Projects that use names like `xmpp.meet.jitsi` must work without an upstream server. systemd-resolved fails all
-            // queries below `local`.
+            // Projects that use names like `xmpp.meet.jitsi` must work without an upstream server.
+            // systemd-resolved fails all queries below `local`.
             is_presumed: top_level.is_some_and(|label| label != "local" && is_public_suffix(label)),
         }
     }
 
-    /// Returns whether the name stands for the client or its host, although no DNS server has it (RFC 6761 section 6.3).
+    /// Returns whether the name stands for the client or its host, although no DNS server has it
+    /// (RFC 6761 section 6.3).
     #[must_use]
     pub fn is_reserved(&self) -> bool {
         ["localhost", "docker.internal", "containers.internal"]
@@ -149,7 +155,7 @@ impl OutsideName {
 
 impl Zone {
     /// Returns whether the origin of an answer may give the name `head` a meaning for everybody.
-    pub(crate) fn trusts(&self, answer: &Answer, head: &str) -> bool {
+    pub(crate) fn trusts(&self, answer: &ZoneAnswer, head: &str) -> bool {
         let Some(members) = &self.members else {
             return true;
         };
@@ -159,9 +165,10 @@ impl Zone {
                 .is_some_and(|host| host.may_shadow(head))
     }
 
-    /// Returns whether an answer for `head` holds even if it hides an outside name. `scope` is that of the container that asks.
+    /// Returns whether an answer for `head` holds even if it hides an outside name. `scope` is that
+    /// of the container that asks.
     #[must_use]
-    pub fn may_hide(&self, answer: &Answer, head: &str, scope: Option<&NameScope>) -> bool {
+    pub fn may_hide(&self, answer: &ZoneAnswer, head: &str, scope: Option<&NameScope>) -> bool {
         // A project's services keep their short names, on whichever host they run.
         let is_own_service =
             !head.contains('.') && answer.scope.project().is_some() && Some(&answer.scope) == scope;
@@ -171,14 +178,14 @@ impl Zone {
 
     /// Returns the scope of the container that asks; `None` for the host.
     #[must_use]
-    pub fn scope_of(&self, asker: Asker) -> Option<&NameScope> {
-        (asker != Asker::Host).then(|| View::of(self, asker).scope)
+    pub fn scope_of(&self, querier: DnsClient) -> Option<&NameScope> {
+        (querier != DnsClient::Host).then(|| ClientView::of(self, querier).scope)
     }
 
-    /// Returns whether an asker is on any network that is not internal.
+    /// Returns whether a querier is on any network that is not internal.
     #[must_use]
-    pub fn has_exit(&self, asker: Asker) -> bool {
-        View::of(self, asker).has_exit()
+    pub fn has_exit(&self, querier: DnsClient) -> bool {
+        ClientView::of(self, querier).has_exit()
     }
 }
 

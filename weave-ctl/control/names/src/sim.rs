@@ -1,6 +1,6 @@
-//! Simulation of DNS gossip on a bad network: lost, duplicated and late messages, partitions, restarts, wrong
-//! clocks, and peers that gossip like Weave Net. Afterwards all peers must know exactly the names that their owners
-//! have.
+//! Simulation of DNS gossip on a bad network: lost, duplicated and late messages, partitions,
+//! restarts, wrong clocks, and peers that gossip like Weave Net. Afterwards all peers must know
+//! exactly the names that their owners have.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use std::collections::BTreeSet;
@@ -11,14 +11,14 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use weave_mesh::channel::{
-    Channel, ChannelContext, GossipData, Membership, Neighbour, UnicastError,
+    Channel, ChannelContext, GossipData, Neighbour, ReachablePeers, UnicastError,
 };
 use weave_mesh::reconcile::{Reconcile, Versions};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::entry::Id;
-use super::names::{Filter, Names, TOMBSTONE_LIFE};
+use super::entry::DnsEntryId;
+use super::names::{NameFilter, Names, TOMBSTONE_LIFE};
 
 pub(super) const UNIX: i64 = 1_600_000_000;
 const CONTAINERS: [&str; 3] = ["c1", "c2#ns=", "weave:extern"];
@@ -54,10 +54,10 @@ impl ChannelContext for FakeContext {
     fn active_targets(&self) -> usize {
         0
     }
-    fn membership(&self) -> Membership {
-        Membership {
+    fn membership(&self) -> ReachablePeers {
+        ReachablePeers {
             peers: self.known.clone(),
-            ..Membership::default()
+            ..ReachablePeers::default()
         }
     }
     fn neighbour(&self) -> Option<Neighbour> {
@@ -75,21 +75,21 @@ impl ChannelContext for FakeContext {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum DnsMessageKind {
     Gossip,
     Broadcast,
     Records,
 }
 
 #[derive(Clone)]
-struct Message {
+struct PendingDnsMessage {
     from: usize,
     to: usize,
-    kind: Kind,
+    kind: DnsMessageKind,
     payload: Vec<u8>,
 }
 
-struct Peer {
+struct SimulatedDnsPeer {
     names: Names,
     is_weave_net: bool,
     /// Offset of the peer's clock from the right time, in seconds; positive if the clock is ahead.
@@ -105,7 +105,7 @@ struct Peer {
 type Model = BTreeSet<(usize, &'static str, IpAddr, &'static str)>;
 
 /// Returns the origin, container, address and name of an entry.
-fn describe(id: &Id) -> (PeerName, String, IpAddr, String) {
+fn describe(id: &DnsEntryId) -> (PeerName, String, IpAddr, String) {
     (
         id.origin(),
         id.marked_container().to_owned(),
@@ -114,24 +114,24 @@ fn describe(id: &Id) -> (PeerName, String, IpAddr, String) {
     )
 }
 
-struct World {
+struct DnsSimulation {
     rng: SmallRng,
     now: Now,
-    peers: Vec<Peer>,
-    messages: Vec<Message>,
+    peers: Vec<SimulatedDnsPeer>,
+    messages: Vec<PendingDnsMessage>,
     model: Model,
     chaos: bool,
 }
 
-impl World {
+impl DnsSimulation {
     fn new(seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let count = rng.random_range(2..6);
         let all: BTreeSet<PeerName> = (0..count).map(peer).collect();
         let weave_net_flags: Vec<bool> = (0..count).map(|_| rng.random_bool(0.2)).collect();
 
-        // Weave Net's messages carry no age for a tombstone. The age follows from the clocks, which must therefore
-        // roughly agree.
+        // Weave Net's messages carry no age for a tombstone. The age follows from the clocks, which
+        // must therefore roughly agree.
         let max_skew = if weave_net_flags.contains(&true) {
             400
         } else {
@@ -140,7 +140,7 @@ impl World {
         let peers = weave_net_flags
             .iter()
             .enumerate()
-            .map(|(n, &is_weave_net)| Peer {
+            .map(|(n, &is_weave_net)| SimulatedDnsPeer {
                 names: Names::new(peer(n), "weave.local"),
                 is_weave_net,
                 skew: rng.random_range(-max_skew..=max_skew),
@@ -190,9 +190,13 @@ impl World {
         let sent = out
             .broadcasts
             .into_iter()
-            .map(|data| (Kind::Broadcast, data));
-        let sent: Vec<(Kind, GossipData)> = sent
-            .chain(out.gossip.into_iter().map(|data| (Kind::Gossip, data)))
+            .map(|data| (DnsMessageKind::Broadcast, data));
+        let sent: Vec<(DnsMessageKind, GossipData)> = sent
+            .chain(
+                out.gossip
+                    .into_iter()
+                    .map(|data| (DnsMessageKind::Gossip, data)),
+            )
             .collect();
         if sent.is_empty() {
             return;
@@ -215,13 +219,13 @@ impl World {
                     (kind, self.peers[n].names.encode(unix, &data))
                 } else {
                     (
-                        Kind::Records,
+                        DnsMessageKind::Records,
                         self.peers[n].names.records(&mut wanted, usize::MAX),
                     )
                 };
 
                 if !payload.is_empty() {
-                    self.send(Message {
+                    self.send(PendingDnsMessage {
                         from: n,
                         to,
                         kind,
@@ -232,7 +236,7 @@ impl World {
         }
     }
 
-    fn send(&mut self, message: Message) {
+    fn send(&mut self, message: PendingDnsMessage) {
         if self.chaos && self.rng.random_bool(0.2) {
             return;
         }
@@ -249,7 +253,7 @@ impl World {
         }
 
         let at = self.rng.random_range(0..self.messages.len());
-        let Message {
+        let PendingDnsMessage {
             from,
             to,
             kind,
@@ -258,9 +262,11 @@ impl World {
 
         if self.peers[from].group == self.peers[to].group {
             self.run_step(to, Some(from), |names, out| match kind {
-                Kind::Gossip => drop(names.on_gossip(out, &payload).unwrap()),
-                Kind::Broadcast => drop(names.on_broadcast(out, peer(from), &payload).unwrap()),
-                Kind::Records => drop(names.apply(out, peer(from), &payload)),
+                DnsMessageKind::Gossip => drop(names.on_gossip(out, &payload).unwrap()),
+                DnsMessageKind::Broadcast => {
+                    drop(names.on_broadcast(out, peer(from), &payload).unwrap())
+                }
+                DnsMessageKind::Records => drop(names.apply(out, peer(from), &payload)),
             });
         }
         true
@@ -282,7 +288,7 @@ impl World {
                     UNIX + self.peers[from].skew + i64::try_from(self.now.as_secs()).unwrap();
                 let names = &mut self.peers[from].names;
                 let data = names.full_state(&mut FakeContext::default()).unwrap();
-                (Kind::Gossip, names.encode(unix, &data))
+                (DnsMessageKind::Gossip, names.encode(unix, &data))
             } else {
                 let has = self.peers[to].names.versions();
                 let names = &mut self.peers[from].names;
@@ -290,11 +296,14 @@ impl World {
                 lacks.retain(|key, version| {
                     version.is_newer_than(has.get(key).copied(), super::entry::MAX_VERSION)
                 });
-                (Kind::Records, names.records(&mut lacks, usize::MAX))
+                (
+                    DnsMessageKind::Records,
+                    names.records(&mut lacks, usize::MAX),
+                )
             };
 
             if !payload.is_empty() {
-                self.send(Message {
+                self.send(PendingDnsMessage {
                     from,
                     to,
                     kind,
@@ -325,7 +334,7 @@ impl World {
         let name = NAMES[self.rng.random_range(0..NAMES.len())];
         let by_name = self.rng.random_bool(0.5);
 
-        let filter = Filter {
+        let filter = NameFilter {
             container: Some(crate::entry::NameScope::split(container).0.to_owned()),
             name: by_name.then(|| format!("{name}.weave.local")),
             addr: None,
@@ -464,7 +473,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
     #[test]
     fn peers_agree_and_deleted_names_stay_deleted(seed: u64, steps in 0..250_usize) {
-        let mut world = World::new(seed);
+        let mut world = DnsSimulation::new(seed);
         for _ in 0..steps {
             world.step();
         }

@@ -1,5 +1,6 @@
-//! Reconciliation of single DNS entries between peers that support it (mesh/reconcile): only differences are sent.
-//! Each tombstone carries its age, so that clocks need not agree (control.md 2.2).
+//! Reconciliation of single DNS entries between peers that support it (mesh/reconcile): only
+//! differences are sent. Each tombstone carries its age, so that clocks need not agree (control.md
+//! 2.2).
 //!
 //! ```text
 //! number of entries, then for each:
@@ -19,8 +20,8 @@ use weave_mesh::sanitize::printable;
 use weave_mesh::signing::Signature;
 use weave_types::name::PeerName;
 
-use super::entry::{Id, MAX_VERSION, State};
-use super::names::{MergeResult, Names, Received};
+use super::entry::{DnsEntryId, DnsEntryState, MAX_VERSION};
+use super::names::{MergeResult, Names, ReceivedDnsEntry};
 
 /// Minimum length of an encoded entry, in bytes.
 const MIN_ENTRY: usize = 15;
@@ -53,7 +54,8 @@ impl Reconcile for Names {
     }
 
     fn record_version(&self, key: u64) -> Option<Version> {
-        self.state(self.id_of_key(key)?).map(State::record_version)
+        self.state(self.id_of_key(key)?)
+            .map(DnsEntryState::record_version)
     }
 
     fn changed(&mut self) -> BTreeSet<u64> {
@@ -128,7 +130,7 @@ impl Reconcile for Names {
 }
 
 /// Encodes an entry without its age.
-pub(crate) fn signed_bytes(id: &Id, state: State) -> Vec<u8> {
+pub(crate) fn signed_bytes(id: &DnsEntryId, state: DnsEntryState) -> Vec<u8> {
     let (addr, hostname) = id.wire_form();
     let mut out = Writer::default();
     out.0.extend(id.origin().to_bytes());
@@ -141,7 +143,7 @@ pub(crate) fn signed_bytes(id: &Id, state: State) -> Vec<u8> {
 }
 
 /// Decodes the entries of a message and counts invalid ones.
-fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
+fn decode(payload: &[u8]) -> Result<(Vec<ReceivedDnsEntry>, u64), WireError> {
     let mut input = Reader(payload);
     let count = input.count(MIN_ENTRY)?;
     let mut received = Vec::with_capacity(count);
@@ -155,11 +157,12 @@ fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
         let tombstone = input.uint()?;
         let age = input.uint()?;
 
-        let id = origin.and_then(|origin| Id::from_wire(&container, origin, addr, &hostname));
+        let id =
+            origin.and_then(|origin| DnsEntryId::from_wire(&container, origin, addr, &hostname));
         let state = i64::try_from(tombstone)
             .ok()
-            .and_then(|time| State::new(version, time));
-        received.push(id.zip(state).map(|(id, state)| Received {
+            .and_then(|time| DnsEntryState::new(version, time));
+        received.push(id.zip(state).map(|(id, state)| ReceivedDnsEntry {
             id,
             state,
             age: Duration::from_secs(age),

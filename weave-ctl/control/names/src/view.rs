@@ -5,37 +5,37 @@ use std::net::IpAddr;
 
 use weave_types::network::{DEFAULT, Network};
 
-use crate::containers::{Asker, Link, Membership};
+use crate::containers::{ContainerLink, DnsClient, NetworkMembership};
 use crate::entry::NameScope;
-use crate::resolve::Outcome;
+use crate::resolve::LookupOutcome;
 use crate::zone::Zone;
 
 /// Kind of a network.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind<'a> {
+pub(crate) enum ClientNetworkKind<'a> {
     Default,
     Named(&'a Network),
     /// Docker network of another driver.
     Docker,
 }
 
-/// One network of an asker.
+/// One network of a querier.
 #[derive(Clone, Copy)]
-pub(crate) struct Place<'a> {
-    pub(crate) kind: Kind<'a>,
-    /// Name by which the asker knows the network.
+pub(crate) struct ClientNetwork<'a> {
+    pub(crate) kind: ClientNetworkKind<'a>,
+    /// Name by which the querier knows the network.
     pub(crate) name: &'a str,
-    pub(crate) links: &'a [Link],
+    pub(crate) links: &'a [ContainerLink],
     priority: i64,
     is_internal: bool,
 }
 
-impl<'a> Place<'a> {
-    /// Returns the networks that Docker's server searches for an asker, in its order.
-    pub(crate) fn all_of_docker(zone: &'a Zone, asker: Asker) -> Vec<Self> {
+impl<'a> ClientNetwork<'a> {
+    /// Returns the networks that Docker's server searches for a querier, in its order.
+    pub(crate) fn all_of_docker(zone: &'a Zone, querier: DnsClient) -> Vec<Self> {
         let mut places: Vec<_> = zone
             .containers
-            .find(asker)
+            .find(querier)
             .into_iter()
             .flat_map(|container| &container.networks)
             .map(|membership| Self::of(zone, membership))
@@ -50,7 +50,7 @@ impl<'a> Place<'a> {
 
     fn on(network: Option<&'a Network>) -> Self {
         Self {
-            kind: network.map_or(Kind::Default, Kind::Named),
+            kind: network.map_or(ClientNetworkKind::Default, ClientNetworkKind::Named),
             name: network.map_or(DEFAULT, |network| network.name.as_str()),
             links: &[],
             priority: 0,
@@ -58,10 +58,10 @@ impl<'a> Place<'a> {
         }
     }
 
-    fn of(zone: &'a Zone, membership: &'a Membership) -> Self {
+    fn of(zone: &'a Zone, membership: &'a NetworkMembership) -> Self {
         let mut place = Self::on(None);
         if !membership.is_weave {
-            place.kind = Kind::Docker;
+            place.kind = ClientNetworkKind::Docker;
             place.is_internal = !membership.has_gateway;
         } else if let Some(address) = membership.addresses.first() {
             place = Self::on(network_at(zone, *address));
@@ -78,19 +78,20 @@ fn network_at(zone: &Zone, address: IpAddr) -> Option<&Network> {
     zone.networks.at(address).map(|entry| &entry.network)
 }
 
-/// Project and networks of an asker.
-pub(crate) struct View<'a> {
+/// Project and networks of a querier.
+pub(crate) struct ClientView<'a> {
     pub(crate) scope: &'a NameScope,
     /// See [`Container::project_names`](crate::containers::Container::project_names).
     pub(crate) project_names: &'a [String],
-    pub(crate) places: Vec<Place<'a>>,
+    pub(crate) places: Vec<ClientNetwork<'a>>,
     /// See [`Zone::other_exits`].
     has_other_exit: bool,
 }
 
-impl<'a> View<'a> {
-    /// Describes an asker. One without an interface of weave counts as being on the default network.
-    pub(crate) fn of(zone: &'a Zone, asker: Asker) -> Self {
+impl<'a> ClientView<'a> {
+    /// Describes a querier. One without an interface of weave counts as being on the default
+    /// network.
+    pub(crate) fn of(zone: &'a Zone, querier: DnsClient) -> Self {
         let mut view = Self {
             scope: &NameScope::Plain,
             project_names: &[],
@@ -98,7 +99,7 @@ impl<'a> View<'a> {
             has_other_exit: false,
         };
 
-        if let Some(container) = zone.containers.find(asker) {
+        if let Some(container) = zone.containers.find(querier) {
             view.scope = &container.scope;
             let parts = zone.containers.parts(container);
             let mut declared = parts
@@ -109,37 +110,41 @@ impl<'a> View<'a> {
 
             let memberships = parts.iter().copied().flat_map(|part| &part.networks);
             view.places
-                .extend(memberships.map(|membership| Place::of(zone, membership)));
+                .extend(memberships.map(|membership| ClientNetwork::of(zone, membership)));
             for address in parts.iter().flat_map(|part| &part.attached) {
                 view.join(network_at(zone, *address));
                 view.has_other_exit |= zone.other_exits.contains(address);
             }
-        } else if let Asker::Address(address) = asker {
+        } else if let DnsClient::Address(address) = querier {
             let entry = zone.reverse(address);
             let told = entry.and_then(|entry| entry.tags.network.as_deref());
             view.scope = entry.map_or(&NameScope::Plain, |entry| &entry.scope);
             view.join(network_at(zone, address).or(told));
         }
 
-        if view.places.iter().all(|place| place.kind == Kind::Docker) {
+        if view
+            .places
+            .iter()
+            .all(|place| place.kind == ClientNetworkKind::Docker)
+        {
             view.join(None);
         }
 
         // Docker's order, except that the default network, which all projects share, comes last.
         view.places
-            .sort_by_key(|place| (place.kind == Kind::Default, place.rank()));
+            .sort_by_key(|place| (place.kind == ClientNetworkKind::Default, place.rank()));
         view
     }
 
     fn join(&mut self, network: Option<&'a Network>) {
         if !self.is_on(network) {
-            self.places.push(Place::on(network));
+            self.places.push(ClientNetwork::on(network));
         }
     }
 
-    /// Returns whether the asker is on a named network, or with `None` on the default network.
+    /// Returns whether the querier is on a named network, or with `None` on the default network.
     pub(crate) fn is_on(&self, network: Option<&Network>) -> bool {
-        let kind = network.map_or(Kind::Default, Kind::Named);
+        let kind = network.map_or(ClientNetworkKind::Default, ClientNetworkKind::Named);
         self.places.iter().any(|place| place.kind == kind)
     }
 
@@ -147,16 +152,17 @@ impl<'a> View<'a> {
         self.has_other_exit || self.places.iter().any(|place| !place.is_internal)
     }
 
-    /// Returns the outcome for a name that the asker's networks do not have.
-    pub(crate) fn missing(&self) -> Outcome {
+    /// Returns the outcome for a name that the querier's networks do not have.
+    pub(crate) fn missing(&self) -> LookupOutcome {
         if self.has_exit() {
-            Outcome::Missing
+            LookupOutcome::Missing
         } else {
-            Outcome::NoExit
+            LookupOutcome::NoExit
         }
     }
 
-    /// Returns whether a container whose names are still unknown is starting on one of the asker's networks.
+    /// Returns whether a container whose names are still unknown is starting on one of the
+    /// querier's networks.
     pub(crate) fn expects_neighbour(&self, zone: &Zone) -> bool {
         let mut starting = zone.containers.undescribed();
         starting.any(|address| self.is_on(network_at(zone, address)))

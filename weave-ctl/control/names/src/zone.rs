@@ -1,9 +1,10 @@
 //! Local DNS zone: the live names and addresses from which the server answers.
 //!
-//! `Zone` holds the answers for each name and the containers of this host. `SharedZone` is the lock through which the table of
-//! names writes it and the DNS server reads it.
+//! `Zone` holds the answers for each name and the containers of this host. `SharedZone` is the lock
+//! through which the table of names writes it and the DNS server reads it.
 //!
-//! Names are stored in wire format (length and bytes of each label), so that a lookup needs no conversion to text.
+//! Names are stored in wire format (length and bytes of each label), so that a lookup needs no
+//! conversion to text.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,19 +16,20 @@ use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
 use crate::containers::Containers;
-use crate::entry::{NameScope, Tags};
+use crate::entry::{EntryTags, NameScope};
 use crate::former::FormerNames;
-use crate::gaps::Gaps;
-use crate::resolve::{Outcome, OutsideRival, Wanted};
+use crate::gaps::ZoneGaps;
+use crate::resolve::{LookupOutcome, OutsideRival, WantedName};
 
 /// Maximum length of a name in wire format, with its final zero (RFC 1035, 2.3.4).
 pub const MAX_NAME: usize = 255;
 /// Maximum length of a label (RFC 1035, 2.3.4).
 pub const MAX_LABEL: usize = 63;
 
-/// Addresses of a name at one container: of one family, or an IPv4 address and the IPv6 address that it implies.
+/// Addresses of a name at one container: of one family, or an IPv4 address and the IPv6 address
+/// that it implies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct ZoneAnswer {
     pub addr: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
     /// Peer that registered the name.
@@ -37,10 +39,10 @@ pub struct Answer {
     /// True if a route leads to the origin; always true for this host.
     pub reachable: bool,
     pub scope: NameScope,
-    pub tags: Tags,
+    pub tags: EntryTags,
 }
 
-impl Answer {
+impl ZoneAnswer {
     /// Returns the answer for an address on one of Docker's own networks.
     pub(crate) fn of_docker(address: IpAddr) -> Self {
         let mut answer = Self {
@@ -50,7 +52,7 @@ impl Answer {
             local: true,
             reachable: true,
             scope: NameScope::Plain,
-            tags: Tags::default(),
+            tags: EntryTags::default(),
         };
 
         match address {
@@ -79,7 +81,7 @@ impl Answer {
 #[error(
     "several projects or networks have this name: write NAME.PROJECT or NAME.NETWORK with the domain of WeaveDNS"
 )]
-pub struct Ambiguous;
+pub struct AmbiguousName;
 
 /// Entry that answers the reverse lookup of an address.
 #[derive(Debug, PartialEq, Eq)]
@@ -87,24 +89,26 @@ pub(crate) struct ReverseEntry {
     /// Name in wire format, in its original letter case.
     pub(crate) name: Box<[u8]>,
     pub(crate) scope: NameScope,
-    pub(crate) tags: Tags,
+    pub(crate) tags: EntryTags,
 }
 
 /// Live names and their addresses.
 #[derive(Debug, Default)]
 pub struct Zone {
     /// Addresses by lower-cased name in wire format.
-    names: HashMap<Box<[u8]>, Box<[Answer]>>,
+    names: HashMap<Box<[u8]>, Box<[ZoneAnswer]>>,
     reverse: HashMap<IpAddr, ReverseEntry>,
     pub(crate) former_names: FormerNames,
     /// Containers of this host.
     pub containers: Containers,
-    /// Weave addresses of the containers to which another runtime than Docker has given an interface to the outside.
+    /// Weave addresses of the containers to which another runtime than Docker has given an
+    /// interface to the outside.
     pub other_exits: Vec<IpAddr>,
-    /// Whether Docker has yet to describe the containers that ran at the start. Their scopes and private names are unknown.
+    /// Whether Docker has yet to describe the containers that ran at the start. Their scopes and
+    /// private names are unknown.
     pub awaits_docker: bool,
     /// Names that may still be missing after the start.
-    pub gaps: Gaps,
+    pub gaps: ZoneGaps,
     /// `None` without host keys.
     pub members: Option<Arc<Members>>,
     /// Named networks of the cluster.
@@ -112,10 +116,11 @@ pub struct Zone {
 }
 
 impl Zone {
-    /// Sets the live answers of a name (fully qualified, with trailing dot); an empty list removes the name. Of several
-    /// answers with one address, scope and network only one is kept, preferably a reachable one, then a local one. Invalid names
-    /// (empty or too long labels) are ignored.
-    pub fn set(&mut self, name: &str, mut answers: Vec<Answer>) {
+    /// Sets the live answers of a name (fully qualified, with trailing dot); an empty list removes
+    /// the name. Of several answers with one address, scope and network only one is kept,
+    /// preferably a reachable one, then a local one. Invalid names (empty or too long labels) are
+    /// ignored.
+    pub fn set(&mut self, name: &str, mut answers: Vec<ZoneAnswer>) {
         let Some(mut name) = wire(name) else {
             return;
         };
@@ -138,15 +143,15 @@ impl Zone {
     }
 
     /// Returns all names in wire format, with their answers.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (&[u8], &[Answer])> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&[u8], &[ZoneAnswer])> {
         self.names
             .iter()
             .map(|(name, answers)| (&**name, &**answers))
     }
 
-    /// Sets the name of an address: hostname, scope and tags of its first live entry, in its original letter case. `None` or an
-    /// invalid name removes it.
-    pub fn set_reverse(&mut self, addr: IpAddr, entry: Option<(&str, NameScope, Tags)>) {
+    /// Sets the name of an address: hostname, scope and tags of its first live entry, in its
+    /// original letter case. `None` or an invalid name removes it.
+    pub fn set_reverse(&mut self, addr: IpAddr, entry: Option<(&str, NameScope, EntryTags)>) {
         if let Some((hostname, scope, tags)) = entry
             && let Some(name) = wire(hostname)
         {
@@ -158,7 +163,7 @@ impl Zone {
     }
 
     /// Returns the addresses of a lower-cased name in wire format; none if the name does not exist.
-    pub fn answers(&self, name: &[u8]) -> &[Answer] {
+    pub fn answers(&self, name: &[u8]) -> &[ZoneAnswer] {
         self.names.get(name).map_or(&[], |answers| answers)
     }
 
@@ -167,8 +172,8 @@ impl Zone {
     }
 }
 
-/// Zone shared by the table of names, which writes it, and the DNS server, which reads it. Locks must be held only
-/// briefly.
+/// Zone shared by the table of names, which writes it, and the DNS server, which reads it. Locks
+/// must be held only briefly.
 #[derive(Clone, Debug, Default)]
 pub struct SharedZone(Arc<RwLock<Zone>>);
 
@@ -178,25 +183,31 @@ impl SharedZone {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the answers that this host gets for a name, with or without `domain`; none if the name does not exist.
+    /// Returns the answers that this host gets for a name, with or without `domain`; none if the
+    /// name does not exist.
     ///
     /// # Errors
     /// If several projects or networks have the name.
-    pub fn lookup(&self, name: &str, domain: &str) -> Result<Vec<Answer>, Ambiguous> {
+    pub fn lookup(&self, name: &str, domain: &str) -> Result<Vec<ZoneAnswer>, AmbiguousName> {
         let mut answers = Vec::new();
         match self.resolve(name, domain, &mut answers) {
-            Some(Outcome::Foreign) => Err(Ambiguous),
+            Some(LookupOutcome::Foreign) => Err(AmbiguousName),
             _ => Ok(answers),
         }
     }
 
     /// Looks up a name for this host. Returns `None` if the name is invalid.
-    fn resolve(&self, name: &str, domain: &str, answers: &mut Vec<Answer>) -> Option<Outcome> {
+    fn resolve(
+        &self,
+        name: &str,
+        domain: &str,
+        answers: &mut Vec<ZoneAnswer>,
+    ) -> Option<LookupOutcome> {
         let inside = strip_domain(name, domain);
         let head = wire(&inside.unwrap_or(name).to_ascii_lowercase())?;
         let domain = wire(&domain.to_ascii_lowercase())?;
 
-        let wanted = Wanted {
+        let wanted = WantedName {
             head: head.split_last()?.1,
             domain: &domain,
             is_inside: inside.is_some(),
@@ -207,10 +218,11 @@ impl SharedZone {
         Some(self.read().resolve_now(wanted, answers))
     }
 
-    /// Returns whether the result of [`Self::lookup`] would lack answers that are expected after a start.
+    /// Returns whether the result of [`Self::lookup`] would lack answers that are expected after a
+    /// start.
     #[must_use]
     pub fn expects(&self, name: &str, domain: &str) -> bool {
-        self.resolve(name, domain, &mut Vec::new()) == Some(Outcome::Undecided)
+        self.resolve(name, domain, &mut Vec::new()) == Some(LookupOutcome::Undecided)
     }
 
     /// Locks the zone for writing. Changes under one lock become visible together.
@@ -219,8 +231,8 @@ impl SharedZone {
     }
 }
 
-/// Converts a name from text to wire format. `\X` and `\DDD` stand for a byte; the trailing dot is optional. Returns
-/// `None` if a label is empty or too long, or if the name is too long.
+/// Converts a name from text to wire format. `\X` and `\DDD` stand for a byte; the trailing dot is
+/// optional. Returns `None` if a label is empty or too long, or if the name is too long.
 pub fn wire(text: &str) -> Option<Box<[u8]>> {
     let text = if text == "." { "" } else { text };
     let mut out = vec![0];
@@ -241,7 +253,8 @@ pub fn wire(text: &str) -> Option<Box<[u8]>> {
     (out.len() <= MAX_NAME).then(|| out.into())
 }
 
-/// Writes the length of the current label at `length_at`, and returns the position of the next label's length.
+/// Writes the length of the current label at `length_at`, and returns the position of the next
+/// label's length.
 fn end_label(out: &mut Vec<u8>, length_at: usize) -> Option<usize> {
     let length = u8::try_from(out.len() - length_at - 1)
         .ok()
@@ -271,15 +284,15 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used)]
     use super::*;
 
-    fn answer(last: u8) -> Answer {
-        Answer {
+    fn answer(last: u8) -> ZoneAnswer {
+        ZoneAnswer {
             addr: Some(Ipv4Addr::new(10, 32, 0, last)),
             ipv6: None,
             origin: PeerName::from_u64(1).unwrap(),
             local: true,
             reachable: true,
             scope: NameScope::Plain,
-            tags: Tags::default(),
+            tags: EntryTags::default(),
         }
     }
 
@@ -322,7 +335,7 @@ mod tests {
             .set("Seven.weave.local.", vec![answer(2), answer(1)]);
         shared.write().set_reverse(
             one,
-            Some(("Seven.weave.local.", NameScope::Plain, Tags::default())),
+            Some(("Seven.weave.local.", NameScope::Plain, EntryTags::default())),
         );
         shared.write().set("a..b", vec![answer(1)]);
         let zone = shared.read();

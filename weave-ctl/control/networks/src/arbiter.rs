@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::name::PeerName;
-use weave_types::network::{Entry, MAX_NETWORKS, Network, Networks};
+use weave_types::network::{MAX_NETWORKS, Network, NetworkEntry, Networks};
 
-use crate::channel::Definition;
-use crate::registry::View;
+use crate::channel::NetworkDefinition;
+use crate::registry::RegistryView;
 
 /// Time for which a grant stands in for the record of its host.
 const GRANT_TIME: Duration = Duration::from_secs(60);
@@ -17,9 +17,9 @@ const GRANT_TIME: Duration = Duration::from_secs(60);
 /// Answer to a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Verdict {
+pub(crate) enum ProposalVerdict {
     /// The name stands for this network: the proposed one, or an earlier one.
-    Use(Definition),
+    Use(NetworkDefinition),
     /// The subnet is not free.
     Taken,
     /// The rings of the two hosts differ, or the arbiter is not ready.
@@ -27,13 +27,13 @@ pub(crate) enum Verdict {
 }
 
 /// Network that was granted to a host, and is in no record yet.
-struct Grant {
-    definition: Definition,
+struct SubnetGrant {
+    definition: NetworkDefinition,
     host: PeerName,
     until: Now,
 }
 
-impl Grant {
+impl SubnetGrant {
     fn is_listed_in(&self, table: &Networks) -> bool {
         table
             .all()
@@ -57,7 +57,7 @@ impl Grant {
 /// Recent grants of this host.
 #[derive(Default)]
 pub(crate) struct Arbiter {
-    grants: Vec<Grant>,
+    grants: Vec<SubnetGrant>,
 }
 
 impl Arbiter {
@@ -70,31 +70,31 @@ impl Arbiter {
     pub(crate) fn decide(
         &mut self,
         out: &dyn ChannelContext,
-        view: &View<'_>,
+        view: &RegistryView<'_>,
         host: PeerName,
         network: &Network,
-    ) -> Verdict {
+    ) -> ProposalVerdict {
         if let Some(entry) = view.table.named(network.name.as_str()) {
             // The host has just removed its network, and its record is on the way.
             if entry.users.iter().all(|user| user.peer == host) {
-                return Verdict::Retry;
+                return ProposalVerdict::Retry;
             }
-            return Verdict::Use(entry.into());
+            return ProposalVerdict::Use(entry.into());
         }
 
         self.grants
             .retain(|grant| !(grant.host == host && grant.has_name_of(network)));
         if let Some(grant) = self.grants.iter().find(|grant| grant.has_name_of(network)) {
-            return Verdict::Use(grant.definition.clone());
+            return ProposalVerdict::Use(grant.definition.clone());
         }
 
         if !view.arbiters(network.subnet).contains(&view.own) || self.grants.len() >= MAX_NETWORKS {
-            return Verdict::Retry;
+            return ProposalVerdict::Retry;
         }
         if !view.is_available(network.subnet)
             || self.grants.iter().any(|grant| grant.overlaps(network))
         {
-            return Verdict::Taken;
+            return ProposalVerdict::Taken;
         }
 
         let granted = self
@@ -103,24 +103,24 @@ impl Arbiter {
             .filter(|grant| grant.host == host)
             .map(|grant| grant.definition.network.subnet);
         if view.check_limits(host, network, granted).is_err() {
-            return Verdict::Retry;
+            return ProposalVerdict::Retry;
         }
 
-        let definition = Definition {
+        let definition = NetworkDefinition {
             created: out.unix_now(),
             network: network.clone(),
         };
-        self.grants.push(Grant {
+        self.grants.push(SubnetGrant {
             definition: definition.clone(),
             host,
             until: out.now() + GRANT_TIME,
         });
-        Verdict::Use(definition)
+        ProposalVerdict::Use(definition)
     }
 }
 
-impl From<&Entry> for Definition {
-    fn from(entry: &Entry) -> Self {
+impl From<&NetworkEntry> for NetworkDefinition {
+    fn from(entry: &NetworkEntry) -> Self {
         Self {
             created: entry.created,
             network: entry.network.clone(),

@@ -1,22 +1,23 @@
-//! Gossip channel `weave-networks` (control.md 11.1): one record for each host, and unicasts between two.
+//! Gossip channel `weave-networks` (control.md 11.1): one record for each host, and unicasts
+//! between two.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::host_records::{Content, HostChannel, HostRecord, HostRecords};
-use weave_mesh::records::Limits;
-use weave_mesh::signing::Subject;
+use weave_mesh::host_records::{HostChannel, HostRecord, HostRecordContent, HostRecords};
+use weave_mesh::records::ChannelLimits;
+use weave_mesh::signing::SignedSubject;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
-use weave_types::network::{Holder, Network, NetworkName};
+use weave_types::network::{Network, NetworkHolder, NetworkName};
 
-use crate::arbiter::Verdict;
+use crate::arbiter::ProposalVerdict;
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-networks";
 /// Limits, in bytes of encoded records. The longest message has room for all records.
-const LIMITS: Limits = Limits {
+const LIMITS: ChannelLimits = ChannelLimits {
     message: 9 << 20,
     per_origin: 2 << 20,
     total: 7 << 20,
@@ -26,28 +27,30 @@ const LIMITS: Limits = Limits {
 const MAX_MESSAGES: usize = 4096;
 
 /// Record of one host. It is gossiped, and saved by every host.
-pub(crate) type UsageRecord = HostRecord<Usage>;
+pub(crate) type UsageRecord = HostRecord<NetworkUsage>;
 
 /// Networks that one host uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Usage {
+pub(crate) struct NetworkUsage {
     pub(crate) nickname: String,
-    pub(crate) uses: Vec<Use>,
-    /// Subnets that a network could have, but in which the host has addresses of the default network. New networks avoid them.
+    pub(crate) uses: Vec<HostNetworkUse>,
+    /// Subnets that a network could have, but in which the host has addresses of the default
+    /// network. New networks avoid them.
     pub(crate) occupied: BTreeSet<Cidr>,
-    /// Networks that an admin has found active. They win all conflicts with others, whose age a member could make up.
+    /// Networks that an admin has found active. They win all conflicts with others, whose age a
+    /// member could make up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) confirmed: Vec<Definition>,
+    pub(crate) confirmed: Vec<NetworkDefinition>,
 }
 
-impl Content for Usage {
-    const SUBJECT: Subject = Subject::Networks;
-    const LIMITS: Limits = LIMITS;
+impl HostRecordContent for NetworkUsage {
+    const SUBJECT: SignedSubject = SignedSubject::Networks;
+    const LIMITS: ChannelLimits = LIMITS;
 }
 
 /// Network with its age, which decides conflicts. Sorts the oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Definition {
+pub(crate) struct NetworkDefinition {
     /// Unix time in seconds.
     pub(crate) created: i64,
     pub(crate) network: Network,
@@ -55,38 +58,40 @@ pub(crate) struct Definition {
 
 /// Use of a network by one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Use {
+pub(crate) struct HostNetworkUse {
     #[serde(flatten)]
-    pub(crate) definition: Definition,
-    pub(crate) holders: BTreeSet<Holder>,
+    pub(crate) definition: NetworkDefinition,
+    pub(crate) holders: BTreeSet<NetworkHolder>,
 }
 
-/// Unicast between two hosts. It may be lost, so the sender repeats a request until it has an effect.
+/// Unicast between two hosts. It may be lost, so the sender repeats a request until it has an
+/// effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Message {
+pub(crate) enum NetworkMessage {
     /// Asks the arbiter of a subnet for a new network.
     Propose(Network),
     /// Answers a proposal.
-    Decide(Network, Verdict),
-    /// Ends the [`Holder::User`] of a network.
+    Decide(Network, ProposalVerdict),
+    /// Ends the [`NetworkHolder::User`] of a network.
     Remove(NetworkName),
 }
 
 /// State of the channel.
-pub(crate) struct Records {
+pub(crate) struct NetworkRecords {
     name: PeerName,
-    pub(crate) hosts: HostRecords<Usage>,
-    /// Owners of address space. They may have containers, so their records count while they are unreachable.
+    pub(crate) hosts: HostRecords<NetworkUsage>,
+    /// Owners of address space. They may have containers, so their records count while they are
+    /// unreachable.
     owners: BTreeSet<PeerName>,
-    messages: Vec<(PeerName, Message)>,
+    messages: Vec<(PeerName, NetworkMessage)>,
 }
 
-impl Records {
+impl NetworkRecords {
     pub(crate) fn new(name: PeerName, nickname: String, saved: &[String]) -> Self {
-        let empty = Usage {
+        let empty = NetworkUsage {
             nickname,
-            ..Usage::default()
+            ..NetworkUsage::default()
         };
         Self {
             name,
@@ -101,12 +106,17 @@ impl Records {
         self.hosts.has_changed() || !self.messages.is_empty()
     }
 
-    pub(crate) fn take_messages(&mut self) -> Vec<(PeerName, Message)> {
+    pub(crate) fn take_messages(&mut self) -> Vec<(PeerName, NetworkMessage)> {
         std::mem::take(&mut self.messages)
     }
 
     /// Sends a message to a host, which may be this one. It is lost if no route leads there.
-    pub(crate) fn send(&mut self, out: &mut dyn ChannelContext, to: PeerName, message: Message) {
+    pub(crate) fn send(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        to: PeerName,
+        message: NetworkMessage,
+    ) {
         if to == self.name {
             self.messages.push((to, message));
         } else {
@@ -130,14 +140,14 @@ impl Records {
     }
 }
 
-impl HostChannel for Records {
-    type Content = Usage;
+impl HostChannel for NetworkRecords {
+    type Content = NetworkUsage;
 
-    fn hosts(&self) -> &HostRecords<Usage> {
+    fn hosts(&self) -> &HostRecords<NetworkUsage> {
         &self.hosts
     }
 
-    fn hosts_mut(&mut self) -> &mut HostRecords<Usage> {
+    fn hosts_mut(&mut self) -> &mut HostRecords<NetworkUsage> {
         &mut self.hosts
     }
 

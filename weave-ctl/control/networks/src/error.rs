@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 
 use weave_types::address::Cidr;
 use weave_types::network::{
-    Entry, GatewayChoice, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State,
+    GatewayChoice, MAX_NETWORKS, Network, NetworkEntry, NetworkName, NetworkSpec, NetworkStanding,
+    Networks,
 };
 use weave_types::routes::Route;
 
@@ -138,7 +139,8 @@ pub(crate) fn check_spec(spec: &NetworkSpec, network: &Network) -> Result<(), Ne
     Ok(())
 }
 
-/// Returns the option of `weave network create` for a network's gateway; empty if that is the default.
+/// Returns the option of `weave network create` for a network's gateway; empty if that is the
+/// default.
 fn gateway_option(network: &Network) -> String {
     match network.gateway {
         Some(gateway) if network.gateway != GatewayChoice::Automatic.for_new(network.subnet) => {
@@ -148,7 +150,8 @@ fn gateway_option(network: &Network) -> String {
     }
 }
 
-/// Checks that an address from `subnet` cannot put its owner on a network by accident. `range` is the allocation range.
+/// Checks that an address from `subnet` cannot put its owner on a network by accident. `range` is
+/// the allocation range.
 ///
 /// # Errors
 /// If the subnet overlaps a blocked network, or contains a network and more.
@@ -175,7 +178,8 @@ pub fn check_allocation(
 /// Same as [`check_allocation`], for a given address.
 ///
 /// # Errors
-/// If the address is a gateway or on a blocked network, or its prefix is shorter than that of its network.
+/// If the address is a gateway or on a blocked network, or its prefix is shorter than that of its
+/// network.
 pub fn check_claim(networks: &Networks, cidr: Cidr) -> Result<(), NetworkError> {
     let Some(entry) = networks.at(cidr.ip()) else {
         return Ok(());
@@ -188,9 +192,9 @@ pub fn check_claim(networks: &Networks, cidr: Cidr) -> Result<(), NetworkError> 
     check_member(entry, cidr)
 }
 
-fn check_member(entry: &Entry, subnet: Cidr) -> Result<(), NetworkError> {
+fn check_member(entry: &NetworkEntry, subnet: Cidr) -> Result<(), NetworkError> {
     let network = entry.network.clone();
-    if entry.state == State::Blocked {
+    if entry.state == NetworkStanding::Blocked {
         return Err(NetworkError::Blocked(network));
     }
     if subnet.prefix_len < network.subnet.prefix_len {

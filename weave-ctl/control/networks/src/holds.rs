@@ -6,10 +6,10 @@ use std::time::Duration;
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::network::{
-    Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State,
+    MAX_NETWORKS, Network, NetworkHolder, NetworkName, NetworkSpec, NetworkStanding, Networks,
 };
 
-use crate::channel::{Definition, Use};
+use crate::channel::{HostNetworkUse, NetworkDefinition};
 use crate::error::{NetworkError, check_spec};
 
 /// Time for which a client can keep a network before it has an address in it.
@@ -18,14 +18,14 @@ const LEASE: Duration = Duration::from_secs(60);
 const SHORT_LEASE: Duration = Duration::from_secs(1);
 
 /// Uses of this host. Their subnets are disjoint.
-pub(crate) struct Holds {
-    uses: BTreeMap<Network, Use>,
-    /// Time until which a network keeps [`Holder::Addresses`] without an address.
+pub(crate) struct NetworkHolds {
+    uses: BTreeMap<Network, HostNetworkUse>,
+    /// Time until which a network keeps [`NetworkHolder::Addresses`] without an address.
     leases: BTreeMap<Network, Now>,
 }
 
-impl Holds {
-    pub(crate) fn new(uses: &[Use]) -> Self {
+impl NetworkHolds {
+    pub(crate) fn new(uses: &[HostNetworkUse]) -> Self {
         Self {
             uses: uses
                 .iter()
@@ -35,7 +35,7 @@ impl Holds {
         }
     }
 
-    pub(crate) fn uses(&self) -> Vec<Use> {
+    pub(crate) fn uses(&self) -> Vec<HostNetworkUse> {
         self.uses.values().cloned().collect()
     }
 
@@ -48,9 +48,14 @@ impl Holds {
         self.leases.values().min().copied()
     }
 
-    /// Returns the network that a Docker network already has. It cannot change its subnet, even if that is superseded.
-    pub(crate) fn pinned(&self, spec: &NetworkSpec, holder: &Holder) -> Option<Definition> {
-        let is_fixed = matches!(holder, Holder::Docker(_)) || spec.subnet.is_some();
+    /// Returns the network that a Docker network already has. It cannot change its subnet, even if
+    /// that is superseded.
+    pub(crate) fn pinned(
+        &self,
+        spec: &NetworkSpec,
+        holder: &NetworkHolder,
+    ) -> Option<NetworkDefinition> {
+        let is_fixed = matches!(holder, NetworkHolder::Docker(_)) || spec.subnet.is_some();
         if !is_fixed {
             return None;
         }
@@ -70,13 +75,13 @@ impl Holds {
     pub(crate) fn hold(
         &mut self,
         now: Now,
-        definition: Definition,
-        holder: &Holder,
+        definition: NetworkDefinition,
+        holder: &NetworkHolder,
     ) -> Result<(), NetworkError> {
         let network = definition.network.clone();
         self.add(definition, holder.clone())?;
 
-        if *holder == Holder::Addresses {
+        if *holder == NetworkHolder::Addresses {
             self.leases.insert(network, now + LEASE);
         } else {
             self.release(holder, |other| {
@@ -86,7 +91,11 @@ impl Holds {
         Ok(())
     }
 
-    fn add(&mut self, definition: Definition, holder: Holder) -> Result<(), NetworkError> {
+    fn add(
+        &mut self,
+        definition: NetworkDefinition,
+        holder: NetworkHolder,
+    ) -> Result<(), NetworkError> {
         if let Some(used) = self.uses.get_mut(&definition.network) {
             used.holders.insert(holder);
             return Ok(());
@@ -107,7 +116,7 @@ impl Holds {
         let holders = BTreeSet::from([holder]);
         self.uses.insert(
             definition.network.clone(),
-            Use {
+            HostNetworkUse {
                 definition,
                 holders,
             },
@@ -116,7 +125,11 @@ impl Holds {
     }
 
     /// Takes a holder from the selected networks.
-    pub(crate) fn release(&mut self, holder: &Holder, is_selected: impl Fn(&Network) -> bool) {
+    pub(crate) fn release(
+        &mut self,
+        holder: &NetworkHolder,
+        is_selected: impl Fn(&Network) -> bool,
+    ) {
         for (network, used) in &mut self.uses {
             if is_selected(network) {
                 used.holders.remove(holder);
@@ -127,10 +140,11 @@ impl Holds {
 
     /// Carries out `weave network rm` on this host.
     pub(crate) fn remove(&mut self, name: &NetworkName) {
-        self.release(&Holder::User, |network| network.name == *name);
+        self.release(&NetworkHolder::User, |network| network.name == *name);
     }
 
-    /// Holds exactly the networks in which this host has addresses, and those with a lease. Returns the other addresses.
+    /// Holds exactly the networks in which this host has addresses, and those with a lease. Returns
+    /// the other addresses.
     pub(crate) fn follow_addresses(
         &mut self,
         now: Now,
@@ -151,31 +165,33 @@ impl Holds {
                 *until = (now + SHORT_LEASE).min(*until);
             }
             // The table has room for the network, and no other one of this host overlaps it.
-            let _ = self.add(Definition::from(*entry), Holder::Addresses);
+            let _ = self.add(NetworkDefinition::from(*entry), NetworkHolder::Addresses);
         }
 
         self.leases.retain(|_, until| now < *until);
         let leased: BTreeSet<_> = self.leases.keys().cloned().collect();
-        self.release(&Holder::Addresses, |network| {
+        self.release(&NetworkHolder::Addresses, |network| {
             !inhabited.contains_key(network) && !leased.contains(network)
         });
         others
     }
 
-    /// Moves [`Holder::User`] from superseded networks to the older ones, so that the former end with their containers.
+    /// Moves [`NetworkHolder::User`] from superseded networks to the older ones, so that the former
+    /// end with their containers.
     pub(crate) fn follow_winners(&mut self, now: Now, table: &Networks) {
         for entry in table.all() {
-            if entry.state != State::Active
+            if entry.state != NetworkStanding::Active
                 && self
                     .uses
                     .get(&entry.network)
-                    .is_some_and(|used| used.holders.contains(&Holder::User))
+                    .is_some_and(|used| used.holders.contains(&NetworkHolder::User))
                 && let Some(winner) = table.named(entry.network.name.as_str())
             {
                 self.remove(&entry.network.name);
 
-                // The operator has agreed neither to a subnet that another member has chosen, nor to another kind of network.
-                // The next command that names the network asks for that consent.
+                // The operator has agreed neither to a subnet that another member has chosen, nor
+                // to another kind of network. The next command that names the network asks for that
+                // consent.
                 let other = &winner.network;
                 let is_chosen =
                     table.is_custom(other.subnet) && other.subnet != entry.network.subnet;
@@ -184,7 +200,7 @@ impl Holds {
                 }
 
                 // If the two overlap, the other hosts keep the name.
-                let _ = self.hold(now, winner.into(), &Holder::User);
+                let _ = self.hold(now, winner.into(), &NetworkHolder::User);
             }
         }
     }

@@ -1,20 +1,24 @@
-//! Named networks: gives each name one subnet on all hosts, without a central store (control.md 11). Performs no I/O.
+//! Named networks: gives each name one subnet on all hosts, without a central store (control.md
+//! 11). Performs no I/O.
 //!
 //! # Design
 //!
-//! **A network exists while a host uses it.** Each host gossips one record with the networks that it uses (`channel.rs`),
-//! and all hosts derive the same table from the records (`table.rs`). Nothing is ever deleted by a message.
+//! **A network exists while a host uses it.** Each host gossips one record with the networks that
+//! it uses (`channel.rs`), and all hosts derive the same table from the records (`table.rs`).
+//! Nothing is ever deleted by a message.
 //!
-//! **The address ring decides.** A name's hash selects a slot of the pool (`pool.rs`), and the host that owns the slot's
-//! first address is its *arbiter* (`arbiter.rs`). Hosts that create one name at the same time therefore ask the same
-//! arbiter. Slots of unreachable hosts are skipped, so the sides of a partition choose different ones. Addresses come
-//! from the ring as always, and so are never used twice. With host keys the ring covers all unicast addresses, so the user can
-//! give any subnet.
+//! **The address ring decides.** A name's hash selects a slot of the pool (`pool.rs`), and the host
+//! that owns the slot's first address is its *arbiter* (`arbiter.rs`). Hosts that create one name
+//! at the same time therefore ask the same arbiter. Slots of unreachable hosts are skipped, so the
+//! sides of a partition choose different ones. Addresses come from the ring as always, and so are
+//! never used twice. With host keys the ring covers all unicast addresses, so the user can give any
+//! subnet.
 //!
-//! **No host is needed.** Each host keeps a few slots, and some addresses of the networks, in reserve (`reserve.rs`).
+//! **No host is needed.** Each host keeps a few slots, and some addresses of the networks, in
+//! reserve (`reserve.rs`).
 //!
-//! **The older network wins** if two meet after a partition. Containers are never renumbered: the table marks the
-//! younger network until they have been recreated.
+//! **The older network wins** if two meet after a partition. Containers are never renumbered: the
+//! table marks the younger network until they have been recreated.
 #![forbid(unsafe_code)]
 
 mod arbiter;
@@ -31,5 +35,5 @@ mod table;
 
 pub use channel::CHANNEL;
 pub use error::{NetworkError, check_allocation, check_claim};
-pub use registry::{Config, Registry};
-pub use requests::{Answer, Request};
+pub use registry::{Config, NetworkRegistry};
+pub use requests::{Answer, NetworkRequest};

@@ -3,29 +3,29 @@
 use std::sync::Arc;
 
 use weave_membership::members::Members;
-use weave_membership::roster::Role;
+use weave_membership::roster::HostRole;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{Network, NetworkName};
 
 use crate::NetworkError;
 use crate::channel::UsageRecord;
-use crate::pool::Pool;
+use crate::pool::SubnetPool;
 use crate::quota::AddressQuota;
 
 /// Scopes and quotas of the members.
 #[derive(Clone)]
-pub(crate) struct Limits {
+pub(crate) struct MemberLimits {
     pub(crate) members: Arc<Members>,
     /// Addresses for automatic subnets.
-    pub(crate) pool: Pool,
+    pub(crate) pool: SubnetPool,
 }
 
-impl Limits {
+impl MemberLimits {
     pub(crate) fn is_admin(&self, host: PeerName) -> bool {
         self.members
             .get(host)
-            .is_some_and(|host| host.role == Role::Admin)
+            .is_some_and(|host| host.role == HostRole::Admin)
     }
 
     pub(crate) fn may_use(&self, host: PeerName, name: &NetworkName) -> bool {
@@ -34,10 +34,11 @@ impl Limits {
             .is_some_and(|host| host.may_use_network(name.as_str()))
     }
 
-    /// Orders hosts as owners of a new network's addresses, which they could withhold: the most trusted one first.
+    /// Orders hosts as owners of a new network's addresses, which they could withhold: the most
+    /// trusted one first.
     pub(crate) fn distrust(&self, host: PeerName) -> u8 {
         match self.members.get(host) {
-            Some(host) if host.role == Role::Admin => 0,
+            Some(host) if host.role == HostRole::Admin => 0,
             Some(host) if !host.has_scope() => 1,
             _ => 2,
         }
@@ -57,7 +58,8 @@ impl Limits {
 
         let mut quota = AddressQuota::new(self.pool, host);
         for subnet in others.filter(|subnet| *subnet != network.subnet) {
-            // A subnet from before a grant was withdrawn doesn't keep the host from using other blocks.
+            // A subnet from before a grant was withdrawn doesn't keep the host from using other
+            // blocks.
             let _ = quota.take(subnet);
         }
 
@@ -106,7 +108,7 @@ impl Limits {
             .occupied
             .retain(|subnet| quota.take(*subnet).is_ok());
 
-        if host.role != Role::Admin {
+        if host.role != HostRole::Admin {
             record.content.confirmed.clear();
         }
         Some(record)

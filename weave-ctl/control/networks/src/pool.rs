@@ -13,10 +13,11 @@ pub(crate) fn is_subnet(subnet: Cidr) -> bool {
 
 /// Addresses for automatic subnets.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pool(pub(crate) Cidr);
+pub(crate) struct SubnetPool(pub(crate) Cidr);
 
-impl Pool {
-    /// Returns the prefix length of a slot. A pool has 512 slots, or as few as 8 to keep them from getting smaller than a /24.
+impl SubnetPool {
+    /// Returns the prefix length of a slot. A pool has 512 slots, or as few as 8 to keep them from
+    /// getting smaller than a /24.
     pub(crate) fn slot_len(self) -> u8 {
         24.clamp(self.0.prefix_len + 3, self.0.prefix_len + 9)
     }
@@ -45,9 +46,9 @@ impl Pool {
 
 /// Union of subnets, as the end of each outermost one by its start.
 #[derive(Debug, Default)]
-pub(crate) struct Subnets(BTreeMap<Address, Address>);
+pub(crate) struct SubnetUnion(BTreeMap<Address, Address>);
 
-impl Subnets {
+impl SubnetUnion {
     pub(crate) fn overlaps(&self, subnet: Cidr) -> bool {
         let range = subnet.range();
         let last = self.0.range(..range.end).next_back();
@@ -66,7 +67,7 @@ impl Subnets {
     }
 }
 
-impl FromIterator<Cidr> for Subnets {
+impl FromIterator<Cidr> for SubnetUnion {
     fn from_iter<I: IntoIterator<Item = Cidr>>(subnets: I) -> Self {
         // Two subnets overlap only if one contains the other, so the larger ones go first.
         let mut sorted: Vec<_> = subnets.into_iter().collect();
@@ -94,7 +95,7 @@ mod tests {
             ("10.0.128.0/17", 128, 24),
             ("10.0.0.128/25", 8, 28),
         ] {
-            let slots = Pool(pool.parse().unwrap()).slots_for(&"shop".parse().unwrap());
+            let slots = SubnetPool(pool.parse().unwrap()).slots_for(&"shop".parse().unwrap());
             assert_eq!(
                 (slots.len(), slots[0].prefix_len),
                 (count, prefix_len),
@@ -105,8 +106,9 @@ mod tests {
 
     #[test]
     fn a_nested_subnet_does_not_hide_the_outer_one() {
-        let subnets =
-            Subnets::from_iter(["10.40.1.0/24", "10.40.0.0/16"].map(|text| text.parse().unwrap()));
+        let subnets = SubnetUnion::from_iter(
+            ["10.40.1.0/24", "10.40.0.0/16"].map(|text| text.parse().unwrap()),
+        );
         assert!(subnets.overlaps("10.40.8.0/22".parse().unwrap()));
         assert!(!subnets.overlaps("10.41.0.0/22".parse().unwrap()));
     }

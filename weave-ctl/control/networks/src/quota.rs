@@ -2,10 +2,10 @@
 
 use std::net::Ipv4Addr;
 
-use weave_membership::roster::Host;
+use weave_membership::roster::RosterHost;
 use weave_types::address::Cidr;
 
-use crate::pool::Pool;
+use crate::pool::SubnetPool;
 
 /// Blocks from which users choose subnets (RFC 1918, RFC 6598).
 const PRIVATE_BLOCKS: [Cidr; 4] = [
@@ -14,11 +14,13 @@ const PRIVATE_BLOCKS: [Cidr; 4] = [
     block(Ipv4Addr::new(172, 16, 0, 0), 12),
     block(Ipv4Addr::new(192, 168, 0, 0), 16),
 ];
-/// Number of public addresses that count as one further block. Projects use such subnets by mistake, as in 172.32.0.0/16.
+/// Number of public addresses that count as one further block. Projects use such subnets by
+/// mistake, as in 172.32.0.0/16.
 const PUBLIC_SIZE: u64 = 1 << 19;
 /// Prefix length of the part of a block that even the smallest subnet counts as.
 const SMALLEST_UNIT: u8 = 24;
-/// For a host with a scope, that part is a sixteenth of the block: its prefix is this many bits longer than the block's.
+/// For a host with a scope, that part is a sixteenth of the block: its prefix is this many bits
+/// longer than the block's.
 const SIXTEENTH_BITS: u8 = 4;
 
 const fn block(first: Ipv4Addr, prefix_len: u8) -> Cidr {
@@ -46,7 +48,7 @@ const EIGHTH: Fraction = Fraction {
 
 /// Addresses that one host has used so far.
 pub(crate) struct AddressQuota {
-    pool: Pool,
+    pool: SubnetPool,
     /// Share of the pool, and of each block outside it; `None` if the host has no quota.
     fraction: Option<Fraction>,
     has_scope: bool,
@@ -58,7 +60,7 @@ pub(crate) struct AddressQuota {
 }
 
 impl AddressQuota {
-    pub(crate) fn new(pool: Pool, host: &Host) -> Self {
+    pub(crate) fn new(pool: SubnetPool, host: &RosterHost) -> Self {
         let fraction = if host.has_scope() { EIGHTH } else { HALF };
 
         Self {
@@ -71,7 +73,8 @@ impl AddressQuota {
         }
     }
 
-    /// Counts a subnet if it fits. One outside the pool also takes a slot of the pool, which limits the number of networks.
+    /// Counts a subnet if it fits. One outside the pool also takes a slot of the pool, which limits
+    /// the number of networks.
     ///
     /// # Errors
     /// The share that the subnet would exceed, in words.
@@ -80,7 +83,7 @@ impl AddressQuota {
             return Ok(());
         };
 
-        let Pool(pool) = self.pool;
+        let SubnetPool(pool) = self.pool;
         let is_in_pool = pool.overlaps(subnet);
         let slot = self.pool.slot_at(pool.addr).size();
 
@@ -102,8 +105,8 @@ impl AddressQuota {
         Ok(())
     }
 
-    /// Returns the addresses that others can hardly use beside a subnet. Sixteen tiny subnets would otherwise block every /16 in
-    /// 172.16.0.0/12.
+    /// Returns the addresses that others can hardly use beside a subnet. Sixteen tiny subnets would
+    /// otherwise block every /16 in 172.16.0.0/12.
     fn spoiled_by(&self, subnet: Cidr, block: Option<Cidr>) -> Cidr {
         let unit = match block {
             Some(block) if self.has_scope => block.prefix_len + SIXTEENTH_BITS,
@@ -157,7 +160,7 @@ mod tests {
     #[test]
     fn chosen_subnets_count_with_their_real_size() {
         let mut quota = AddressQuota {
-            pool: Pool("10.40.0.0/13".parse().unwrap()),
+            pool: SubnetPool("10.40.0.0/13".parse().unwrap()),
             fraction: Some(EIGHTH),
             has_scope: true,
             counted: Vec::new(),

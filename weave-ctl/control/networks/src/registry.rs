@@ -1,7 +1,8 @@
 //! Registry of named networks, which is this crate's interface to the node.
 //!
-//! `Registry` owns the gossiped records, this host's holds, the pending requests and the arbiter, and derives the table of networks
-//! from the records. `View` is the read-only snapshot on which requests and the arbiter base their decisions.
+//! `NetworkRegistry` owns the gossiped records, this host's holds, the pending requests and the
+//! arbiter, and derives the table of networks from the records. `RegistryView` is the read-only
+//! snapshot on which requests and the arbiter base their decisions.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,32 +10,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_ipam::allocator::Allocator;
-use weave_ipam::blocks::Needs;
+use weave_ipam::blocks::SpaceNeeds;
 use weave_ipam::operations::RequestId;
 use weave_ipam::ring::Ring;
 use weave_membership::members::Members;
-use weave_membership::roster::Role;
+use weave_membership::roster::HostRole;
 use weave_mesh::channel::{Channel, ChannelContext};
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 use weave_types::network::{
-    self, Entry, Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State,
+    self, MAX_NETWORKS, Network, NetworkEntry, NetworkHolder, NetworkName, NetworkSpec,
+    NetworkStanding, Networks,
 };
 
 use crate::arbiter::Arbiter;
-use crate::channel::{Definition, Message, Records, Usage, UsageRecord};
-use crate::holds::Holds;
-use crate::limits::Limits;
-use crate::pool::{Pool, Subnets, is_subnet};
-use crate::requests::{Answer, RETRY_INTERVAL, Request, Requests};
+use crate::channel::{
+    NetworkDefinition, NetworkMessage, NetworkRecords, NetworkUsage, UsageRecord,
+};
+use crate::holds::NetworkHolds;
+use crate::limits::MemberLimits;
+use crate::pool::{SubnetPool, SubnetUnion, is_subnet};
+use crate::requests::{Answer, NetworkRequest, NetworkRequests, RETRY_INTERVAL};
 use crate::{NetworkError, reserve, table};
 
-/// Time after a change of the topology in which no network is created, because its record may be on the way.
+/// Time after a change of the topology in which no network is created, because its record may be on
+/// the way.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
-/// Settings of a [`Registry`].
+/// Settings of a [`NetworkRegistry`].
 #[derive(Clone, Debug)]
 pub struct Config {
     pub name: PeerName,
@@ -47,7 +52,7 @@ pub struct Config {
 
 impl Config {
     /// Returns a table with these networks.
-    fn table(&self, has_host_keys: bool, entries: Vec<Entry>) -> Networks {
+    fn table(&self, has_host_keys: bool, entries: Vec<NetworkEntry>) -> Networks {
         let pool = network::pool(self.range, self.default_subnet, has_host_keys);
         let table = Networks::new(pool, self.ipv6, entries);
         if has_host_keys {
@@ -57,7 +62,8 @@ impl Config {
         }
     }
 
-    /// Returns whether a subnet from a host's record is accepted. A host whose default subnet is too large still keeps the others' networks apart.
+    /// Returns whether a subnet from a host's record is accepted. A host whose default subnet is
+    /// too large still keeps the others' networks apart.
     fn accepts(&self, table: &Networks, subnet: Cidr) -> bool {
         let half = network::free_half(self.range, self.default_subnet)
             .or_else(|| network::halves(self.range).map(|[_, upper]| upper));
@@ -67,22 +73,22 @@ impl Config {
 }
 
 /// Read-only snapshot of the registry and the address ring, for deciding requests and proposals.
-pub(crate) struct View<'a> {
+pub(crate) struct RegistryView<'a> {
     pub(crate) own: PeerName,
     pub(crate) range: Cidr,
-    pub(crate) pool: Option<Pool>,
+    pub(crate) pool: Option<SubnetPool>,
     pub(crate) table: Arc<Networks>,
     /// Subnets that new networks must avoid.
-    pub(crate) taken: Arc<Subnets>,
+    pub(crate) taken: Arc<SubnetUnion>,
     /// `None` until the ring exists and is up to date.
     pub(crate) ring: Option<&'a Ring>,
     /// Whether the records of new neighbours have had time to arrive.
     pub(crate) is_settled: bool,
     /// `None` without host keys.
-    pub(crate) limits: Option<Limits>,
+    pub(crate) limits: Option<MemberLimits>,
 }
 
-impl View<'_> {
+impl RegistryView<'_> {
     /// Returns whether a network is within a host's scope.
     pub(crate) fn may_use(&self, host: PeerName, name: &NetworkName) -> bool {
         self.limits
@@ -99,7 +105,8 @@ impl View<'_> {
                 .is_none_or(|limits| limits.is_admin(host))
     }
 
-    /// Checks that a host may use a network besides those in the table, and the subnets in `further`.
+    /// Checks that a host may use a network besides those in the table, and the subnets in
+    /// `further`.
     pub(crate) fn check_limits(
         &self,
         host: PeerName,
@@ -130,8 +137,9 @@ impl View<'_> {
         }
     }
 
-    /// Returns the hosts that may decide about a subnet, the preferred one first. A user can't fall back on another subnet
-    /// than a custom one, so there each owner of addresses stands in for the arbiter.
+    /// Returns the hosts that may decide about a subnet, the preferred one first. A user can't fall
+    /// back on another subnet than a custom one, so there each owner of addresses stands in for the
+    /// arbiter.
     pub(crate) fn arbiters(&self, subnet: Cidr) -> Vec<PeerName> {
         let mut all: Vec<_> = self.arbiter(subnet).into_iter().collect();
         if !all.is_empty() && self.table.is_custom(subnet) {
@@ -145,8 +153,8 @@ impl View<'_> {
         let members = self.limits.as_ref().map(|limits| &limits.members);
         let known = hosts.into_iter().filter_map(|host| members?.get(host));
 
-        match known.min_by_key(|host| host.role != Role::Admin) {
-            Some(host) if host.role == Role::Admin => format!("the admin {}", host.nickname),
+        match known.min_by_key(|host| host.role != HostRole::Admin) {
+            Some(host) if host.role == HostRole::Admin => format!("the admin {}", host.nickname),
             Some(host) => format!("the host {}", host.nickname),
             None => "a host in 'weave status ipam'".to_owned(),
         }
@@ -158,7 +166,8 @@ impl View<'_> {
         networks.find(|network| network.subnet.range().overlaps(subnet.range()))
     }
 
-    /// Returns whether a subnet is free, or has containers but no network. The latter happens after a loss of data.
+    /// Returns whether a subnet is free, or has containers but no network. The latter happens after
+    /// a loss of data.
     pub(crate) fn is_available(&self, subnet: Cidr) -> bool {
         !self.taken.overlaps(subnet)
             || (self.taken.has(subnet) && self.overlapping(subnet).is_none())
@@ -176,17 +185,18 @@ impl View<'_> {
     }
 }
 
-/// Named networks of one host. Events are only recorded; [`Self::poll`] does the work once for all of them.
-pub struct Registry {
+/// Named networks of one host. Events are only recorded; [`Self::poll`] does the work once for all
+/// of them.
+pub struct NetworkRegistry {
     config: Config,
-    records: Records,
-    holds: Holds,
-    requests: Requests,
+    records: NetworkRecords,
+    holds: NetworkHolds,
+    requests: NetworkRequests,
     arbiter: Arbiter,
     /// `None` without host keys.
-    limits: Option<Limits>,
+    limits: Option<MemberLimits>,
     table: Arc<Networks>,
-    taken: Arc<Subnets>,
+    taken: Arc<SubnetUnion>,
     /// Whether [`Self::take_table`] has yet to return the table.
     is_table_new: bool,
     unsaved: BTreeSet<PeerName>,
@@ -194,16 +204,16 @@ pub struct Registry {
     poll_at: Option<Now>,
 }
 
-impl Registry {
+impl NetworkRegistry {
     /// Creates the registry from the records that [`Self::take_unsaved`] has returned.
     #[must_use]
     pub fn new(now: Now, config: Config, saved: &[String]) -> Self {
-        let records = Records::new(config.name, config.nickname.clone(), saved);
+        let records = NetworkRecords::new(config.name, config.nickname.clone(), saved);
         let mut registry = Self {
-            holds: Holds::new(&records.hosts.own().uses),
+            holds: NetworkHolds::new(&records.hosts.own().uses),
             records,
             config,
-            requests: Requests::default(),
+            requests: NetworkRequests::default(),
             arbiter: Arbiter::default(),
             limits: None,
             table: Arc::default(),
@@ -221,9 +231,9 @@ impl Registry {
     /// Sets the members of a locked cluster.
     pub fn set_members(&mut self, now: Now, members: Arc<Members>) {
         let pool = network::pool(self.config.range, self.config.default_subnet, true);
-        self.limits = pool.map(|pool| Limits {
+        self.limits = pool.map(|pool| MemberLimits {
             members,
-            pool: Pool(pool),
+            pool: SubnetPool(pool),
         });
         self.rebuild_table();
         self.poll_at = Some(now);
@@ -261,15 +271,15 @@ impl Registry {
         &mut self,
         now: Now,
         id: RequestId,
-        request: Request,
+        request: NetworkRequest,
     ) -> Result<(), NetworkError> {
-        if let Request::Hold(NetworkSpec { name, .. }, ..) = &request
+        if let NetworkRequest::Hold(NetworkSpec { name, .. }, ..) = &request
             && let Some(limits) = &self.limits
         {
             limits.check_scope(self.config.name, name)?;
         }
 
-        if let Request::Remove(name) = &request
+        if let NetworkRequest::Remove(name) = &request
             && self
                 .table
                 .all()
@@ -305,7 +315,8 @@ impl Registry {
         self.requests.take_answers()
     }
 
-    /// Notes a change of the ring, or of this host's addresses. Many changes in a row share one poll.
+    /// Notes a change of the ring, or of this host's addresses. Many changes in a row share one
+    /// poll.
     pub fn addresses_changed(&mut self, now: Now) {
         let soon = now + Duration::from_millis(20);
         self.poll_at = Some(self.poll_at.map_or(soon, |at| at.min(soon)));
@@ -333,9 +344,9 @@ impl Registry {
         self.poll_at
     }
 
-    /// Brings this host's record and the table up to date, and serves requests and proposals. Returns the space that
-    /// this host wants.
-    pub fn poll(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) -> Needs {
+    /// Brings this host's record and the table up to date, and serves requests and proposals.
+    /// Returns the space that this host wants.
+    pub fn poll(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) -> SpaceNeeds {
         let now = out.now();
         self.records.set_owners(out, allocator.ring().owners());
         self.recover(now, allocator);
@@ -358,11 +369,11 @@ impl Registry {
         reserve::needs(out, &view, allocator)
     }
 
-    fn view<'a>(&self, now: Now, allocator: &'a Allocator) -> View<'a> {
-        View {
+    fn view<'a>(&self, now: Now, allocator: &'a Allocator) -> RegistryView<'a> {
+        RegistryView {
             own: self.config.name,
             range: self.config.range,
-            pool: self.table.pool().map(Pool),
+            pool: self.table.pool().map(SubnetPool),
             table: Arc::clone(&self.table),
             taken: Arc::clone(&self.taken),
             ring: allocator.current_ring(),
@@ -383,7 +394,9 @@ impl Registry {
                     .any(|cidr| cidr.network() == subnet)
             {
                 // A network that this host knows itself takes precedence.
-                let _ = self.holds.hold(now, used.definition, &Holder::Addresses);
+                let _ = self
+                    .holds
+                    .hold(now, used.definition, &NetworkHolder::Addresses);
             }
         }
     }
@@ -392,19 +405,19 @@ impl Registry {
         let view = self.view(out.now(), allocator);
         for (from, message) in self.records.take_messages() {
             match message {
-                Message::Propose(network) => {
+                NetworkMessage::Propose(network) => {
                     let verdict = self.arbiter.decide(out, &view, from, &network);
                     self.records
-                        .send(out, from, Message::Decide(network, verdict));
+                        .send(out, from, NetworkMessage::Decide(network, verdict));
                 }
-                Message::Decide(network, verdict) => {
+                NetworkMessage::Decide(network, verdict) => {
                     self.requests
                         .on_verdict(out.now(), from, &network, &verdict)
                 }
-                Message::Remove(name) if view.may_remove(from, view.own) => {
+                NetworkMessage::Remove(name) if view.may_remove(from, view.own) => {
                     self.holds.remove(&name)
                 }
-                Message::Remove(_) => {}
+                NetworkMessage::Remove(_) => {}
             }
         }
 
@@ -427,7 +440,8 @@ impl Registry {
                 prefix_len: 32,
                 ..cidr
             };
-            // A subnet may also span the pool, as that of a container from before the default subnet was made smaller does.
+            // A subnet may also span the pool, as that of a container from before the default
+            // subnet was made smaller does.
             let mut candidates = [cidr.network(), single].into_iter();
             occupied.extend(candidates.find(|subnet| self.table.admits(*subnet)));
         }
@@ -440,12 +454,12 @@ impl Registry {
             .table
             .all()
             .iter()
-            .filter(|entry| is_admin && entry.state == State::Active);
-        let usage = Usage {
+            .filter(|entry| is_admin && entry.state == NetworkStanding::Active);
+        let usage = NetworkUsage {
             nickname: self.config.nickname.clone(),
             uses: self.holds.uses(),
             occupied,
-            confirmed: active.map(Definition::from).collect(),
+            confirmed: active.map(NetworkDefinition::from).collect(),
         };
         self.records.hosts.set_own(out, usage);
     }
@@ -499,7 +513,7 @@ fn log_new_conflicts(old: &Networks, new: &Networks) {
     let conflicts = new
         .all()
         .iter()
-        .filter(|entry| entry.state != State::Active && !entry.local.is_empty());
+        .filter(|entry| entry.state != NetworkStanding::Active && !entry.local.is_empty());
 
     for entry in conflicts {
         let is_known = old

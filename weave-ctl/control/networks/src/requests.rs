@@ -1,7 +1,8 @@
 //! Requests of this host's clients that may have to wait for other hosts (control.md 11.3, 11.5).
 //!
-//! `Requests` advances each pending request at every poll. To create a network, it chooses a subnet and proposes it to that subnet's
-//! arbiter, and moves on to another one if the arbiter refuses or does not answer.
+//! `NetworkRequests` advances each pending request at every poll. To create a network, it chooses a
+//! subnet and proposes it to that subnet's arbiter, and moves on to another one if the arbiter
+//! refuses or does not answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,23 +13,24 @@ use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{
-    GatewayChoice, Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, User,
+    GatewayChoice, MAX_NETWORKS, Network, NetworkHolder, NetworkName, NetworkSpec, NetworkUser,
 };
 use weave_types::routes::Route;
 
-use crate::arbiter::Verdict;
-use crate::channel::{Definition, Message};
+use crate::arbiter::ProposalVerdict;
+use crate::channel::{NetworkDefinition, NetworkMessage};
 use crate::error::{NetworkError, check_spec};
-use crate::holds::Holds;
-use crate::pool::{Pool, is_subnet};
-use crate::registry::View;
+use crate::holds::NetworkHolds;
+use crate::pool::{SubnetPool, is_subnet};
+use crate::registry::RegistryView;
 
 /// Interval at which a request repeats its message.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Time after which an arbiter that has not decided is passed over, if it may run Weave Net, which never answers.
+/// Time after which an arbiter that has not decided is passed over, if it may run Weave Net, which
+/// never answers.
 const ARBITER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for an arbiter that runs weave. It is only slow, as one that has crashed or is cut off leaves the topology sooner.
-/// Another arbiter may grant the same name with another subnet.
+/// The same for an arbiter that runs weave. It is only slow, as one that has crashed or is cut off
+/// leaves the topology sooner. Another arbiter may grant the same name with another subnet.
 const SLOW_ARBITER_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time for which later requests pass over that arbiter too.
 const SILENT_TIME: Duration = Duration::from_secs(60);
@@ -36,54 +38,57 @@ const SILENT_TIME: Duration = Duration::from_secs(60);
 const RING_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit of any other creation.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Time limit of a removal. A network that seems to be in use also waits, as its last container may just have ended.
+/// Time limit of a removal. A network that seems to be in use also waits, as its last container may
+/// just have ended.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Request about a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
-    /// Finds or creates a network, and adds the holder. An external subnet must overlap none of these routes of the host.
-    Hold(NetworkSpec, Holder, Vec<Route>),
+pub enum NetworkRequest {
+    /// Finds or creates a network, and adds the holder. An external subnet must overlap none of
+    /// these routes of the host.
+    Hold(NetworkSpec, NetworkHolder, Vec<Route>),
     /// Takes a holder from all networks of this host.
-    Release(Holder),
-    /// Takes [`Holder::User`] from this host's networks with this name.
+    Release(NetworkHolder),
+    /// Takes [`NetworkHolder::User`] from this host's networks with this name.
     Withdraw(NetworkName),
     /// Ends a network on all hosts, unless it is in use.
     Remove(NetworkName),
 }
 
-/// Result of a [`Request`], with the network for [`Request::Hold`].
+/// Result of a [`NetworkRequest`], with the network for [`NetworkRequest::Hold`].
 pub type Answer = Result<Option<Network>, NetworkError>;
 
 /// Next step of a request.
-enum Step {
+enum RequestStep {
     Wait,
-    Send(Vec<(PeerName, Message)>),
+    Send(Vec<(PeerName, NetworkMessage)>),
     Done(Option<Network>),
 }
 
 /// Request without an answer.
-struct Pending {
-    request: Request,
+struct PendingNetworkRequest {
+    request: NetworkRequest,
     since: Now,
     /// Earliest time of the next message.
     send_at: Now,
-    search: Search,
+    search: SubnetSearch,
 }
 
 /// Progress in finding a subnet.
 #[derive(Default)]
-struct Search {
-    proposal: Option<Proposal>,
+struct SubnetSearch {
+    proposal: Option<SubnetProposal>,
     /// Subnets that their arbiters have refused.
     refused: BTreeSet<Cidr>,
-    /// Whether an arbiter has timed out. This host's slots then come first, so that the request ends soon.
+    /// Whether an arbiter has timed out. This host's slots then come first, so that the request
+    /// ends soon.
     prefers_own: bool,
-    granted: Option<Definition>,
+    granted: Option<NetworkDefinition>,
 }
 
 /// Network that waits for a verdict.
-struct Proposal {
+struct SubnetProposal {
     network: Network,
     arbiter: PeerName,
     since: Now,
@@ -91,24 +96,24 @@ struct Proposal {
 
 /// Requests of this host.
 #[derive(Default)]
-pub(crate) struct Requests {
-    pending: BTreeMap<RequestId, Pending>,
+pub(crate) struct NetworkRequests {
+    pending: BTreeMap<RequestId, PendingNetworkRequest>,
     /// Arbiters that have timed out, each with the time until which it is passed over.
     silent: BTreeMap<PeerName, Now>,
     answers: Vec<(RequestId, Answer)>,
 }
 
-impl Requests {
-    pub(crate) fn add(&mut self, now: Now, id: RequestId, request: Request) {
+impl NetworkRequests {
+    pub(crate) fn add(&mut self, now: Now, id: RequestId, request: NetworkRequest) {
         if self.pending.len() >= MAX_NETWORKS {
             return self.answers.push((id, Err(NetworkError::TooMany)));
         }
 
-        let pending = Pending {
+        let pending = PendingNetworkRequest {
             request,
             since: now,
             send_at: now,
-            search: Search::default(),
+            search: SubnetSearch::default(),
         };
         self.pending.insert(id, pending);
     }
@@ -139,9 +144,9 @@ impl Requests {
         now: Now,
         from: PeerName,
         proposed: &Network,
-        verdict: &Verdict,
+        verdict: &ProposalVerdict,
     ) {
-        for Pending {
+        for PendingNetworkRequest {
             search, send_at, ..
         } in self.pending.values_mut()
         {
@@ -154,15 +159,15 @@ impl Requests {
             }
 
             match verdict {
-                Verdict::Use(definition) if definition.network.name == proposed.name => {
+                ProposalVerdict::Use(definition) if definition.network.name == proposed.name => {
                     search.granted = Some(definition.clone());
                 }
-                Verdict::Taken => {
+                ProposalVerdict::Taken => {
                     search.refused.insert(proposed.subnet);
                     search.proposal = None;
                     *send_at = now;
                 }
-                Verdict::Use(_) | Verdict::Retry => {}
+                ProposalVerdict::Use(_) | ProposalVerdict::Retry => {}
             }
         }
     }
@@ -171,9 +176,9 @@ impl Requests {
     pub(crate) fn advance(
         &mut self,
         out: &dyn ChannelContext,
-        view: &View<'_>,
-        holds: &mut Holds,
-    ) -> Vec<(PeerName, Message)> {
+        view: &RegistryView<'_>,
+        holds: &mut NetworkHolds,
+    ) -> Vec<(PeerName, NetworkMessage)> {
         let now = out.now();
         self.silent.retain(|_, until| now < *until);
 
@@ -190,13 +195,13 @@ impl Requests {
                 |peer| peer == view.own || (out.is_known(peer) && !self.silent.contains_key(&peer));
             match pending.step(now, view, &responds, holds) {
                 Err(error) => self.answers.push((id, Err(error))),
-                Ok(Step::Done(network)) => self.answers.push((id, Ok(network))),
-                Ok(Step::Send(new)) => {
+                Ok(RequestStep::Done(network)) => self.answers.push((id, Ok(network))),
+                Ok(RequestStep::Send(new)) => {
                     messages.extend(new);
                     pending.send_at = now + RETRY_INTERVAL;
                     self.pending.insert(id, pending);
                 }
-                Ok(Step::Wait) => drop(self.pending.insert(id, pending)),
+                Ok(RequestStep::Wait) => drop(self.pending.insert(id, pending)),
             }
         }
 
@@ -215,37 +220,39 @@ fn verdict_timeout(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
     }
 }
 
-/// Shortest prefix of a route to one network. The private blocks 10.0.0.0/8 and 172.16.0.0/12 are shorter.
+/// Shortest prefix of a route to one network. The private blocks 10.0.0.0/8 and 172.16.0.0/12 are
+/// shorter.
 const MIN_SPECIFIC_PREFIX: u8 = 13;
 
 /// Tells whether a host can be expected to answer.
 type Responds<'a> = &'a dyn Fn(PeerName) -> bool;
 
-impl Pending {
+impl PendingNetworkRequest {
     fn step(
         &mut self,
         now: Now,
-        view: &View<'_>,
+        view: &RegistryView<'_>,
         responds: Responds<'_>,
-        holds: &mut Holds,
-    ) -> Result<Step, NetworkError> {
+        holds: &mut NetworkHolds,
+    ) -> Result<RequestStep, NetworkError> {
         match self.request.clone() {
-            Request::Release(holder) => {
+            NetworkRequest::Release(holder) => {
                 holds.release(&holder, |_| true);
-                Ok(Step::Done(None))
+                Ok(RequestStep::Done(None))
             }
-            Request::Withdraw(name) => {
+            NetworkRequest::Withdraw(name) => {
                 holds.remove(&name);
-                Ok(Step::Done(None))
+                Ok(RequestStep::Done(None))
             }
-            Request::Remove(name) => {
-                // No other host's use may keep this one from withdrawing its acceptance of an external subnet.
-                holds.release(&Holder::User, |network| {
+            NetworkRequest::Remove(name) => {
+                // No other host's use may keep this one from withdrawing its acceptance of an
+                // external subnet.
+                holds.release(&NetworkHolder::User, |network| {
                     network.name == name && view.table.is_external(network.subnet)
                 });
                 self.remove(now, view, name)
             }
-            Request::Hold(spec, holder, routes) => {
+            NetworkRequest::Hold(spec, holder, routes) => {
                 let Some(definition) = holds
                     .pinned(&spec, &holder)
                     .or_else(|| self.find(view, &spec.name))
@@ -262,13 +269,13 @@ impl Pending {
 
                 view.check_limits(view.own, &network, std::iter::empty())?;
                 holds.hold(now, definition, &holder)?;
-                Ok(Step::Done(Some(network)))
+                Ok(RequestStep::Done(Some(network)))
             }
         }
     }
 
     /// Returns the network that a name stands for, from the table or from an arbiter.
-    fn find(&self, view: &View<'_>, name: &NetworkName) -> Option<Definition> {
+    fn find(&self, view: &RegistryView<'_>, name: &NetworkName) -> Option<NetworkDefinition> {
         view.pool?;
         if let Some(entry) = view.table.named(name.as_str()) {
             return Some(entry.into());
@@ -276,7 +283,8 @@ impl Pending {
 
         self.search.granted.clone().filter(|granted| {
             let subnet = granted.network.subnet;
-            // The arbiter's word is not enough to put containers into the subnet of another network.
+            // The arbiter's word is not enough to put containers into the subnet of another
+            // network.
             view.arbiter(subnet).is_some()
                 && (view.limits.is_none() || view.overlapping(subnet).is_none())
         })
@@ -285,18 +293,21 @@ impl Pending {
     fn create(
         &mut self,
         now: Now,
-        view: &View<'_>,
+        view: &RegistryView<'_>,
         responds: Responds<'_>,
         spec: &NetworkSpec,
         routes: &[Route],
-    ) -> Result<Step, NetworkError> {
+    ) -> Result<RequestStep, NetworkError> {
         let pool = view.pool.ok_or(NetworkError::NoPool(view.range))?;
         if let Some(subnet) = spec.subnet {
             check_given(view, pool, subnet)?;
             check_routes(view, subnet, routes)?;
             // Only Docker can tell that the containers in a subnet were on this network.
             if view.taken.has(subnet)
-                && !matches!(self.request, Request::Hold(_, Holder::Docker(_), _))
+                && !matches!(
+                    self.request,
+                    NetworkRequest::Hold(_, NetworkHolder::Docker(_), _)
+                )
             {
                 return Err(NetworkError::Occupied(subnet));
             }
@@ -306,8 +317,9 @@ impl Pending {
             return Err(NetworkError::TooMany);
         }
 
-        // When a cluster moves to host keys, its ring covers only the allocation range until an admin has signed for all
-        // other addresses. That can take some seconds, and until then a subnet out there has no arbiter.
+        // When a cluster moves to host keys, its ring covers only the allocation range until an
+        // admin has signed for all other addresses. That can take some seconds, and until then a
+        // subnet out there has no arbiter.
         let wanted = spec.subnet.unwrap_or(pool.0);
         let has_ring = view
             .ring
@@ -320,7 +332,7 @@ impl Pending {
         }
         let awaits_records = !view.is_settled && now < self.since + ARBITER_TIMEOUT;
         if !has_ring || awaits_records || now < self.send_at {
-            return Ok(Step::Wait);
+            return Ok(RequestStep::Wait);
         }
 
         let subnet = match spec.subnet {
@@ -360,15 +372,23 @@ impl Pending {
             .proposal
             .take()
             .filter(|earlier| earlier.arbiter == arbiter);
-        self.search.proposal = Some(Proposal {
+        self.search.proposal = Some(SubnetProposal {
             network: network.clone(),
             arbiter,
             since: earlier.map_or(now, |earlier| earlier.since),
         });
-        Ok(Step::Send(vec![(arbiter, Message::Propose(network))]))
+        Ok(RequestStep::Send(vec![(
+            arbiter,
+            NetworkMessage::Propose(network),
+        )]))
     }
 
-    fn remove(&self, now: Now, view: &View<'_>, name: NetworkName) -> Result<Step, NetworkError> {
+    fn remove(
+        &self,
+        now: Now,
+        view: &RegistryView<'_>,
+        name: NetworkName,
+    ) -> Result<RequestStep, NetworkError> {
         let entries = view
             .table
             .all()
@@ -379,7 +399,7 @@ impl Pending {
         let is_overdue = now >= self.since + REMOVE_TIMEOUT;
 
         if hosts.is_empty() {
-            Ok(Step::Done(None))
+            Ok(RequestStep::Done(None))
         } else if users.is_empty()
             && !hosts
                 .iter()
@@ -392,17 +412,17 @@ impl Pending {
         } else if is_overdue {
             Err(NetworkError::InUse { name, users })
         } else if now < self.send_at || !users.is_empty() {
-            Ok(Step::Wait)
+            Ok(RequestStep::Wait)
         } else {
             let messages = hosts
                 .iter()
-                .map(|host| (host.peer, Message::Remove(name.clone())));
-            Ok(Step::Send(messages.collect()))
+                .map(|host| (host.peer, NetworkMessage::Remove(name.clone())));
+            Ok(RequestStep::Send(messages.collect()))
         }
     }
 }
 
-impl Search {
+impl SubnetSearch {
     /// Ends a proposal that has timed out, and returns its arbiter.
     fn take_overdue(
         &mut self,
@@ -419,8 +439,8 @@ impl Search {
     /// Returns the first free slot for a name whose arbiter responds.
     fn choose(
         &self,
-        view: &View<'_>,
-        pool: Pool,
+        view: &RegistryView<'_>,
+        pool: SubnetPool,
         responds: Responds<'_>,
         name: &NetworkName,
         routes: &[Route],
@@ -446,12 +466,13 @@ impl Search {
     /// Returns the sort key of a free slot. The lowest is the best choice.
     fn rank(
         &self,
-        view: &View<'_>,
+        view: &RegistryView<'_>,
         slot: Cidr,
         responds: Responds<'_>,
         routes: &[Route],
     ) -> (bool, bool, bool, Option<Option<u8>>) {
-        // An unreachable host with addresses in the slot may have returned to the network that had it last.
+        // An unreachable host with addresses in the slot may have returned to the network that had
+        // it last.
         let is_doubtful = !view.owners(slot).all(responds);
         let is_slow = self.prefers_own && view.arbiter(slot) != Some(view.own);
         let is_routed = check_routes(view, slot, routes).is_err();
@@ -464,7 +485,7 @@ impl Search {
     }
 }
 
-fn unconfirmed(view: &View<'_>, subnet: Cidr, responds: Responds<'_>) -> NetworkError {
+fn unconfirmed(view: &RegistryView<'_>, subnet: Cidr, responds: Responds<'_>) -> NetworkError {
     let silent = view.owners(subnet).filter(|host| !responds(*host));
 
     NetworkError::Unconfirmed {
@@ -474,7 +495,11 @@ fn unconfirmed(view: &View<'_>, subnet: Cidr, responds: Responds<'_>) -> Network
 }
 
 /// Checks the subnet that the user has given for a new network.
-fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), NetworkError> {
+fn check_given(
+    view: &RegistryView<'_>,
+    SubnetPool(pool): SubnetPool,
+    subnet: Cidr,
+) -> Result<(), NetworkError> {
     if !is_subnet(subnet) {
         return Err(NetworkError::InvalidSubnet(subnet));
     }
@@ -503,13 +528,20 @@ fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), Ne
     Ok(())
 }
 
-/// Checks that an external subnet hides no destination of this host. The allocation range was checked at the launch.
-fn check_routes(view: &View<'_>, subnet: Cidr, routes: &[Route]) -> Result<(), NetworkError> {
-    // A VPN's default route, or its route for a whole private block, doesn't show that anything uses the subnet.
+/// Checks that an external subnet hides no destination of this host. The allocation range was
+/// checked at the launch.
+fn check_routes(
+    view: &RegistryView<'_>,
+    subnet: Cidr,
+    routes: &[Route],
+) -> Result<(), NetworkError> {
+    // A VPN's default route, or its route for a whole private block, doesn't show that anything
+    // uses the subnet.
     let specific = routes.iter().filter(|route| {
         route.destination.prefix_len >= MIN_SPECIFIC_PREFIX || subnet.includes(route.destination)
     });
-    // weave's own route, which keeps Docker out of the subnet, may briefly outlast the previous network.
+    // weave's own route, which keeps Docker out of the subnet, may briefly outlast the previous
+    // network.
     let reservation = Cidr {
         prefix_len: 32,
         ..subnet
@@ -525,10 +557,10 @@ fn check_routes(view: &View<'_>, subnet: Cidr, routes: &[Route]) -> Result<(), N
     }
 }
 
-/// Checks that the user or an admin has accepted a subnet outside the pool. A member could otherwise take a network's name first,
-/// with the addresses of a server that its containers use.
+/// Checks that the user or an admin has accepted a subnet outside the pool. A member could
+/// otherwise take a network's name first, with the addresses of a server that its containers use.
 fn check_accepted(
-    view: &View<'_>,
+    view: &RegistryView<'_>,
     spec: &NetworkSpec,
     network: &Network,
 ) -> Result<(), NetworkError> {
@@ -546,7 +578,8 @@ fn check_accepted(
         return Ok(());
     }
 
-    // Containers take the subnet's first address for their host, unless their operator has named another gateway.
+    // Containers take the subnet's first address for their host, unless their operator has named
+    // another gateway.
     let is_gateway_accepted = network.gateway.is_none()
         || network.gateway == spec.gateway.for_new(network.subnet)
         || spec.gateway == GatewayChoice::NoneIfNew;
@@ -558,11 +591,11 @@ fn check_accepted(
 }
 
 /// Returns what keeps `weave network rm` from ending a host's use.
-fn describe_use(host: &User) -> Option<String> {
+fn describe_use(host: &NetworkUser) -> Option<String> {
     let what = match host.holders.last()? {
-        Holder::User => return None,
-        Holder::Docker(_) => "a Docker network",
-        Holder::Addresses => "containers or an exposed address",
+        NetworkHolder::User => return None,
+        NetworkHolder::Docker(_) => "a Docker network",
+        NetworkHolder::Addresses => "containers or an exposed address",
     };
     Some(format!("{} has {what}", host.nickname))
 }

@@ -1,17 +1,18 @@
-//! Address space that this host asks for before it needs it, so that it can do without the others (control.md 11.4).
+//! Address space that this host asks for before it needs it, so that it can do without the others
+//! (control.md 11.4).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_ipam::allocator::Allocator;
-use weave_ipam::blocks::Needs;
+use weave_ipam::blocks::SpaceNeeds;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::mix;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
-use weave_types::network::State;
+use weave_types::network::NetworkStanding;
 
-use crate::pool::Pool;
-use crate::registry::View;
+use crate::pool::SubnetPool;
+use crate::registry::RegistryView;
 
 /// Number of hosts that keep addresses of a network without using it, on average.
 const KEEPERS: u64 = 8;
@@ -20,9 +21,14 @@ const SLOT_KEEPERS: u64 = 32;
 /// Largest number of slots that a host keeps. Each Compose project needs one to three.
 const MAX_RESERVE: usize = 32;
 
-/// Returns the space that this host wants. An ephemeral host wants it only for the networks that it uses.
-pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Allocator) -> Needs {
-    let mut needs = Needs::default();
+/// Returns the space that this host wants. An ephemeral host wants it only for the networks that it
+/// uses.
+pub(crate) fn needs(
+    out: &dyn ChannelContext,
+    view: &RegistryView<'_>,
+    allocator: &Allocator,
+) -> SpaceNeeds {
+    let mut needs = SpaceNeeds::default();
     let Some((pool, ring)) = view.pool.zip(view.ring) else {
         return needs;
     };
@@ -35,14 +41,15 @@ pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Alloc
         .collect();
     let hosts = permanent.len().max(1) as u64;
     let is_keeper = |subnet: Cidr, keepers: u64| {
-        // A static address in a custom subnet needs its owner, which should be a host of that network.
+        // A static address in a custom subnet needs its owner, which should be a host of that
+        // network.
         pool.0.includes(subnet)
             && !allocator.is_ephemeral()
             && mix(view.own.as_u64() ^ u64::from(subnet.addr)) % hosts < keepers
     };
 
     let kept = view.table.all().iter().filter(|entry| {
-        entry.state == State::Active
+        entry.state == NetworkStanding::Active
             && view.may_use(view.own, &entry.network.name)
             && (is_keeper(entry.network.subnet, KEEPERS) || !entry.local.is_empty())
     });
@@ -61,13 +68,18 @@ pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Alloc
 }
 
 /// Returns the parts of the pool with this prefix length in which there is no network.
-fn free_parts(view: &View<'_>, pool: Pool, prefix_len: u8) -> impl Iterator<Item = Cidr> {
+fn free_parts(
+    view: &RegistryView<'_>,
+    pool: SubnetPool,
+    prefix_len: u8,
+) -> impl Iterator<Item = Cidr> {
     pool.parts(prefix_len)
         .filter(|part| !view.taken.overlaps(*part))
 }
 
-/// Returns the number of slots that each host keeps. All reserves together take at most half of the pool.
-fn reserve_size(pool: Pool, hosts: u64) -> usize {
+/// Returns the number of slots that each host keeps. All reserves together take at most half of the
+/// pool.
+fn reserve_size(pool: SubnetPool, hosts: u64) -> usize {
     let slots = 1_u64 << (pool.slot_len() - pool.0.prefix_len);
     let share = slots / 2 / hosts.min(SLOT_KEEPERS);
 
@@ -84,7 +96,7 @@ struct FreeSlots {
 }
 
 impl FreeSlots {
-    fn count(view: &View<'_>, pool: Pool) -> Self {
+    fn count(view: &RegistryView<'_>, pool: SubnetPool) -> Self {
         let mut free = Self {
             by_arbiter: BTreeMap::new(),
             first_own: None,
@@ -108,12 +120,13 @@ impl FreeSlots {
         self.by_arbiter.get(&host).copied().unwrap_or_default()
     }
 
-    /// Returns a block of free slots and its owner, who is to give half of it; `None` while this host's reserve is nearly full.
+    /// Returns a block of free slots and its owner, who is to give half of it; `None` while this
+    /// host's reserve is nearly full.
     fn block_to_ask_for(
         &self,
         out: &dyn ChannelContext,
-        view: &View<'_>,
-        pool: Pool,
+        view: &RegistryView<'_>,
+        pool: SubnetPool,
         reserve: usize,
     ) -> Option<(PeerName, Cidr)> {
         let own = self.of(view.own);
@@ -121,7 +134,8 @@ impl FreeSlots {
             return None;
         }
 
-        // Only a host without any slot takes from the reserve of another. Two hosts would otherwise trade slots forever.
+        // Only a host without any slot takes from the reserve of another. Two hosts would otherwise
+        // trade slots forever.
         let can_spare = |donor| {
             donor != view.own && out.is_known(donor) && (own == 0 || self.of(donor) > 2 * reserve)
         };

@@ -5,36 +5,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_mesh::sanitize;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
-use weave_types::network::{Entry, MAX_NETWORKS, Network, State, User};
+use weave_types::network::{MAX_NETWORKS, Network, NetworkEntry, NetworkStanding, NetworkUser};
 
-use crate::channel::{Definition, UsageRecord};
-use crate::pool::Subnets;
+use crate::channel::{NetworkDefinition, UsageRecord};
+use crate::pool::SubnetUnion;
 
-/// Returns the networks that the records name, if `accepts` approves their subnets or this host uses them. `own` is this host.
+/// Returns the networks that the records name, if `accepts` approves their subnets or this host
+/// uses them. `own` is this host.
 pub(crate) fn entries<'a>(
     records: impl Iterator<Item = &'a UsageRecord>,
     accepts: impl Fn(Cidr) -> bool,
     own: PeerName,
-) -> Vec<Entry> {
-    let mut entries: BTreeMap<&Network, Entry> = BTreeMap::new();
+) -> Vec<NetworkEntry> {
+    let mut entries: BTreeMap<&Network, NetworkEntry> = BTreeMap::new();
     let mut confirmed: BTreeMap<&Network, i64> = BTreeMap::new();
     for record in records {
-        for Definition { created, network } in &record.content.confirmed {
+        for NetworkDefinition { created, network } in &record.content.confirmed {
             let oldest = confirmed.entry(network).or_insert(*created);
             *oldest = (*oldest).min(*created);
         }
 
         for used in &record.content.uses {
             let network = &used.definition.network;
-            let entry = entries.entry(network).or_insert_with(|| Entry {
+            let entry = entries.entry(network).or_insert_with(|| NetworkEntry {
                 network: network.clone(),
-                state: State::Active,
+                state: NetworkStanding::Active,
                 created: i64::MAX,
                 users: Vec::new(),
                 local: BTreeSet::new(),
             });
             entry.created = entry.created.min(used.definition.created);
-            entry.users.push(User {
+            entry.users.push(NetworkUser {
                 peer: record.peer,
                 nickname: sanitize::printable(record.content.nickname.as_bytes()).into_owned(),
                 holders: used.holders.clone(),
@@ -63,18 +64,18 @@ pub(crate) fn entries<'a>(
 }
 
 /// Marks each network that disagrees with one before it.
-fn mark_conflicts(entries: &mut [Entry]) {
-    let mut subnets = Subnets::default();
+fn mark_conflicts(entries: &mut [NetworkEntry]) {
+    let mut subnets = SubnetUnion::default();
     let mut names = BTreeSet::new();
     for entry in entries {
         if subnets.overlaps(entry.network.subnet) {
-            entry.state = State::Blocked;
+            entry.state = NetworkStanding::Blocked;
             continue;
         }
 
         subnets.insert(entry.network.subnet);
         if !names.insert(entry.network.name.clone()) {
-            entry.state = State::Superseded;
+            entry.state = NetworkStanding::Superseded;
         }
     }
 }
@@ -114,10 +115,10 @@ mod tests {
         assert_eq!(
             states,
             [
-                (State::Active, 2),
-                (State::Superseded, 1),
-                (State::Blocked, 1),
-                (State::Active, 1)
+                (NetworkStanding::Active, 2),
+                (NetworkStanding::Superseded, 1),
+                (NetworkStanding::Blocked, 1),
+                (NetworkStanding::Active, 1)
             ]
         );
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_ipam::allocator::{Allocator, Changes, Persisted};
+use weave_ipam::allocator::{Allocator, IpamChanges, PersistedIpam};
 use weave_ipam::operations::{self as ipam, ClaimOptions, IpamError};
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range};
@@ -16,21 +16,23 @@ const NO_CLIENT: RequestId = 0;
 
 /// When an answer of the allocator may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Timing {
+pub(crate) enum AnswerTiming {
     /// At once; the client asks separately whether the change is saved.
     BeforeSave,
     /// Once the allocator's changes are saved.
     AfterSave,
 }
 
-/// Part of the allocator's state from which the allowed addresses follow. Most allocations leave it as it is.
+/// Part of the allocator's state from which the allowed addresses follow. Most allocations leave it
+/// as it is.
 #[derive(PartialEq)]
-struct Layout {
+struct AddressLayout {
     owners: Vec<(Range, PeerName)>,
     subnets_in_use: BTreeSet<Cidr>,
 }
 
-/// Returns whether the container with this ID is attached with the address of `wanted`, whatever its prefix length.
+/// Returns whether the container with this ID is attached with the address of `wanted`, whatever
+/// its prefix length.
 fn is_attached_with(containers: &[(String, Vec<Cidr>)], id: &str, wanted: Cidr) -> bool {
     containers
         .iter()
@@ -39,17 +41,18 @@ fn is_attached_with(containers: &[(String, Vec<Cidr>)], id: &str, wanted: Cidr) 
 }
 
 /// Allocator of this host.
-pub(crate) struct Addresses {
+pub(crate) struct HostAllocator {
     allocator: Allocator,
-    /// Requests that wait for the allocator, each with whether its address may be returned before it is saved.
-    waiting: BTreeMap<RequestId, Timing>,
+    /// Requests that wait for the allocator, each with whether its address may be returned before
+    /// it is saved.
+    waiting: BTreeMap<RequestId, AnswerTiming>,
     /// Parts of the range that this host owned when it was last asked.
     own_ranges: Vec<Cidr>,
     /// Layout at the last call of [`Self::take_layout_change`].
-    layout: Option<Layout>,
+    layout: Option<AddressLayout>,
 }
 
-impl Addresses {
+impl HostAllocator {
     pub(crate) fn new(allocator: Allocator) -> Self {
         Self {
             allocator,
@@ -68,12 +71,13 @@ impl Addresses {
     }
 
     /// Returns the allocator for a request whose answer [`Self::take_answers`] returns.
-    pub(crate) fn ask(&mut self, request: RequestId, timing: Timing) -> &mut Allocator {
+    pub(crate) fn ask(&mut self, request: RequestId, timing: AnswerTiming) -> &mut Allocator {
         self.waiting.insert(request, timing);
         &mut self.allocator
     }
 
-    /// Returns the addresses of an owner in all subnets, including those that it has lost to another host.
+    /// Returns the addresses of an owner in all subnets, including those that it has lost to
+    /// another host.
     pub(crate) fn of(&self, owner: &str) -> Vec<Cidr> {
         let mut all = self.allocator.addresses_of(owner).to_vec();
         for subnet in self.allocator.managed() {
@@ -96,8 +100,9 @@ impl Addresses {
     ) {
         let all = containers.iter();
         for (id, cidr) in all.flat_map(|(id, cidrs)| cidrs.iter().map(move |cidr| (id, *cidr))) {
-            // An address that is recorded for another owner normally belongs to the same container under another ID,
-            // given by Weave Net 2 or an API client. It is a real conflict only if both are attached with this address.
+            // An address that is recorded for another owner normally belongs to the same container
+            // under another ID, given by Weave Net 2 or an API client. It is a real conflict only
+            // if both are attached with this address.
             let owner = self.allocator.owner_of(cidr.addr);
             if let Some(owner) = owner
                 .filter(|owner| owner.id != *id && !is_attached_with(containers, &owner.id, cidr))
@@ -129,17 +134,20 @@ impl Addresses {
         }
     }
 
-    /// Returns the new answers of the allocator, each with whether it may be sent before its changes are saved.
-    pub(crate) fn take_answers(&mut self) -> Vec<(Answer, Timing)> {
+    /// Returns the new answers of the allocator, each with whether it may be sent before its
+    /// changes are saved.
+    pub(crate) fn take_answers(&mut self) -> Vec<(Answer, AnswerTiming)> {
         let mut answers = Vec::new();
         for (request, reply) in self.allocator.take_replies() {
             let timing = match (self.waiting.remove(&request), &reply) {
-                (Some(timing), ipam::Reply::Allocated(_)) => timing,
-                (Some(_), _) => Timing::AfterSave,
-                // Both errors are expected. `InUse`: the Docker plugin has allocated the address for this container.
-                // `NotSaved`: the claim is repeated when the disk works again.
-                (None, ipam::Reply::Failed(IpamError::InUse(_) | IpamError::NotSaved)) => continue,
-                (None, ipam::Reply::Failed(error)) if request == NO_CLIENT => {
+                (Some(timing), ipam::IpamReply::Allocated(_)) => timing,
+                (Some(_), _) => AnswerTiming::AfterSave,
+                // Both errors are expected. `InUse`: the Docker plugin has allocated the address
+                // for this container. `NotSaved`: the claim is repeated when the disk works again.
+                (None, ipam::IpamReply::Failed(IpamError::InUse(_) | IpamError::NotSaved)) => {
+                    continue;
+                }
+                (None, ipam::IpamReply::Failed(error)) if request == NO_CLIENT => {
                     tracing::warn!(%error, "cannot claim the address of an attached container");
                     continue;
                 }
@@ -147,12 +155,12 @@ impl Addresses {
             };
 
             let result = match reply {
-                ipam::Reply::Allocated(cidr) => Ok(cidr.into()),
-                ipam::Reply::Done => Ok(Reply::Done(())),
-                ipam::Reply::Removed(count) => Ok(Reply::Removed(Some(count))),
-                ipam::Reply::Adopted(adopted) => Ok(adopted.into()),
-                ipam::Reply::Cancelled => Err(RequestError::Cancelled),
-                ipam::Reply::Failed(error) => Err(error.into()),
+                ipam::IpamReply::Allocated(cidr) => Ok(cidr.into()),
+                ipam::IpamReply::Done => Ok(Reply::Done(())),
+                ipam::IpamReply::Removed(count) => Ok(Reply::Removed(Some(count))),
+                ipam::IpamReply::Adopted(adopted) => Ok(adopted.into()),
+                ipam::IpamReply::Cancelled => Err(RequestError::Cancelled),
+                ipam::IpamReply::Failed(error) => Err(error.into()),
             };
             answers.push(((request, result), timing));
         }
@@ -161,11 +169,12 @@ impl Addresses {
     }
 
     /// Returns the changes to save.
-    pub(crate) fn take_changes(&mut self) -> Option<Changes> {
+    pub(crate) fn take_changes(&mut self) -> Option<IpamChanges> {
         self.allocator.take_changes()
     }
 
-    /// Returns the parts of the range that this host owns, if they have changed since the last call.
+    /// Returns the parts of the range that this host owns, if they have changed since the last
+    /// call.
     pub(crate) fn take_own_ranges(&mut self) -> Option<Vec<Cidr>> {
         let ranges: Vec<_> = self
             .allocator
@@ -177,10 +186,11 @@ impl Addresses {
         (earlier != self.own_ranges).then(|| self.own_ranges.clone())
     }
 
-    /// Returns whether the owners of the range, or the subnets in use on this host, have changed since the last call.
+    /// Returns whether the owners of the range, or the subnets in use on this host, have changed
+    /// since the last call.
     pub(crate) fn take_layout_change(&mut self) -> bool {
         let in_use = self.allocator.addresses_in_use();
-        let layout = Layout {
+        let layout = AddressLayout {
             owners: self.allocator.owned_ranges(),
             subnets_in_use: in_use.map(Cidr::network).collect(),
         };
@@ -188,9 +198,9 @@ impl Addresses {
         earlier != self.layout
     }
 
-    /// Returns to the state on the disk, as after a crash. This is safe because nobody has seen the newer state. Returns
-    /// the requests that were waiting.
-    pub(crate) fn roll_back(&mut self, on_disk: Option<Persisted>) -> Vec<RequestId> {
+    /// Returns to the state on the disk, as after a crash. This is safe because nobody has seen the
+    /// newer state. Returns the requests that were waiting.
+    pub(crate) fn roll_back(&mut self, on_disk: Option<PersistedIpam>) -> Vec<RequestId> {
         self.allocator.take_replies();
         self.allocator.undo(on_disk);
         self.layout = None;

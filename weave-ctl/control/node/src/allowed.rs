@@ -1,28 +1,30 @@
-//! Derives the addresses that each host may use from the address ring, the roster and the named networks (wire.md 13.11).
+//! Derives the addresses that each host may use from the address ring, the roster and the named
+//! networks (wire.md 13.11).
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use weave_ipam::allocator::Allocator;
 use weave_membership::members::Members;
-use weave_membership::roster::{Host, Role};
+use weave_membership::roster::{HostRole, RosterHost};
 use weave_types::address::{Cidr, IpNetwork, Range, ipv4};
 use weave_types::allowed::{AllowedAddresses, without};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::Networks;
 
-/// Shortest prefix of a grant that stands for floating addresses. A wider one is for a router, and is shared with its owners.
+/// Shortest prefix of a grant that stands for floating addresses. A wider one is for a router, and
+/// is shared with its owners.
 const FLOATING_PREFIX_LEN: u8 = 28;
 
 /// State from which the allowed addresses are derived.
-pub(crate) struct Sources<'a> {
+pub(crate) struct AllowedAddressSources<'a> {
     pub(crate) members: &'a Members,
     pub(crate) allocator: Option<&'a Allocator>,
     pub(crate) networks: &'a Networks,
     pub(crate) ipv6: Option<Ipv6Range>,
 }
 
-impl Sources<'_> {
+impl AllowedAddressSources<'_> {
     pub(crate) fn derive(&self) -> AllowedAddresses {
         let mut allowed = AllowedAddresses::default();
         let floating = self.floating();
@@ -76,7 +78,8 @@ impl Sources<'_> {
         std::iter::once(subnet.into()).chain(implied)
     }
 
-    /// Returns the prefixes that a grant stands for. One for a router, such as 0.0.0.0/0, gives no address of a container.
+    /// Returns the prefixes that a grant stands for. One for a router, such as 0.0.0.0/0, gives no
+    /// address of a container.
     fn granted(&self, prefix: IpNetwork) -> Vec<IpNetwork> {
         let mut parts = vec![prefix];
         for hole in self
@@ -96,7 +99,7 @@ impl Sources<'_> {
     }
 
     /// Returns the subnets of the named networks that a host may not use, ascending.
-    fn foreign_subnets(&self, host: &Host) -> impl Iterator<Item = Cidr> {
+    fn foreign_subnets(&self, host: &RosterHost) -> impl Iterator<Item = Cidr> {
         let networks = host
             .has_scope()
             .then(|| self.networks.in_force())
@@ -106,15 +109,17 @@ impl Sources<'_> {
         foreign.map(|entry| entry.network.subnet)
     }
 
-    /// Returns the subnets of this host's external networks that another host doesn't use, and so wouldn't keep apart.
-    fn unused_subnets(&self, host: &Host) -> impl Iterator<Item = Cidr> {
+    /// Returns the subnets of this host's external networks that another host doesn't use, and so
+    /// wouldn't keep apart.
+    fn unused_subnets(&self, host: &RosterHost) -> impl Iterator<Item = Cidr> {
         self.networks
             .external()
             .filter(|entry| entry.users.iter().all(|user| user.peer != host.name))
             .map(|entry| entry.network.subnet)
     }
 
-    /// Returns the floating addresses. Only the hosts that were granted one may use it, whichever member gets it in the ring.
+    /// Returns the floating addresses. Only the hosts that were granted one may use it, whichever
+    /// member gets it in the ring.
     fn floating(&self) -> BTreeSet<Cidr> {
         let granted: Vec<_> = self
             .members
@@ -136,10 +141,11 @@ impl Sources<'_> {
             .is_some_and(|entry| entry.network.subnet.prefix_len >= prefix.prefix_len)
     }
 
-    /// Returns the parts of a host's range without floating addresses, and without the networks outside its scope.
-    fn usable(&self, host: &Host, mut range: Range, floating: &BTreeSet<Cidr>) -> Vec<Range> {
+    /// Returns the parts of a host's range without floating addresses, and without the networks
+    /// outside its scope.
+    fn usable(&self, host: &RosterHost, mut range: Range, floating: &BTreeSet<Cidr>) -> Vec<Range> {
         let mut holes: BTreeSet<_> = self.foreign_subnets(host).map(Cidr::range).collect();
-        if host.role != Role::Admin {
+        if host.role != HostRole::Admin {
             holes.extend(floating.iter().map(|subnet| subnet.range()));
         }
 

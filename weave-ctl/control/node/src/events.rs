@@ -5,14 +5,14 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_membership::passwords::{Passwords, Proofs};
+use weave_membership::passwords::{PasswordProofs, Passwords};
 use weave_membership::roster::{
-    Applicant, Credentials, Fingerprint, PublicKey, Refusal, SecretKey,
+    AdmissionRefusal, Applicant, Credentials, Fingerprint, PublicKey, SecretKey,
 };
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake};
 use weave_mesh::crypto::SessionKey;
-use weave_mesh::handshake::Features;
+use weave_mesh::handshake::PeerFeatures;
 use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
 use weave_types::address::{Cidr, Range};
@@ -23,7 +23,7 @@ use weave_types::network::Networks;
 use crate::multicast::{Filters, Groups};
 use crate::names::ZoneUpdate;
 use crate::policy::{PolicyInput, PolicyOutput};
-use crate::{Reply, Request, RequestError, RequestId, Save, SaveFailure};
+use crate::{NodeRequest, Reply, RequestError, RequestId, Save, SaveFailure};
 
 /// Current time on all clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,24 +44,26 @@ impl Time {
 }
 
 /// Event that a node handles.
-pub enum Input {
+pub enum NodeInput {
     /// A TCP connection has completed its handshake.
-    Connected(Box<Handshake>),
-    /// A host wants to join, with its key and the ID of a token that it has proved to know. Answered by [`ConnectionCommand::Joined`].
+    Connected(Box<NodeHandshake>),
+    /// A host wants to join, with its key and the ID of a token that it has proved to know.
+    /// Answered by [`ConnectionCommand::Joined`].
     Applicant(ConnId, (PublicKey, Fingerprint, Applicant)),
     /// The kernel has a lease from an earlier daemon, which ends at this [`Time::since_boot`].
     Lease(Duration),
     /// A handshake has ended in a refusal, with these records of the roster.
     Refused(Vec<String>),
-    /// Event for the mesh: a received message, the end of a connection, a failed dial, the result of a lookup.
-    Mesh(mesh::Input),
+    /// Event for the mesh: a received message, the end of a connection, a failed dial, the result
+    /// of a lookup.
+    Mesh(mesh::MeshInput),
     /// One message of [`ConnectionCommand::Send`] has been written.
     Sent(ConnId),
     Path(PathInput),
     Policy(PolicyInput),
     /// All addresses of this host.
     HostAddresses(BTreeSet<IpAddr>),
-    /// Answer to [`Output::FindAttached`]: owners of attached interfaces, with their addresses.
+    /// Answer to [`NodeOutput::FindAttached`]: owners of attached interfaces, with their addresses.
     Attached(Vec<(String, Vec<Cidr>)>),
     /// IPv6 addresses that the containers of this host have.
     ContainerIpv6(BTreeSet<Ipv6Addr>),
@@ -70,37 +72,40 @@ pub enum Input {
     Container(ContainerLife),
     /// Readiness of the running Docker container with this ID.
     Readiness(String, weave_names::entry::Readiness),
-    /// Message for the [unicast channel](crate::unicast) of a peer. It is dropped if no route leads there.
+    /// Message for the [unicast channel](crate::unicast) of a peer. It is dropped if no route leads
+    /// there.
     Unicast(PeerName, Vec<u8>),
-    /// Same as [`Request::Save`], for a value whose owner does not wait for the disk.
+    /// Same as [`NodeRequest::Save`], for a value whose owner does not wait for the disk.
     Save(String, Option<serde_json::Value>),
-    /// Reason why nothing can be saved; `None` when the disk works again. It precedes the result of the save that has
-    /// noticed the change.
+    /// Reason why nothing can be saved; `None` when the disk works again. It precedes the result of
+    /// the save that has noticed the change.
     Disk(Option<String>),
-    /// Result of the oldest unanswered [`Output::Save`].
+    /// Result of the oldest unanswered [`NodeOutput::Save`].
     Saved(Result<(), SaveFailure>),
-    /// Request of a client, which [`Output::Answer`] answers unless it is cancelled. IDs are unique and not zero.
-    Request(RequestId, Request),
+    /// Request of a client, which [`NodeOutput::Answer`] answers unless it is cancelled. IDs are
+    /// unique and not zero.
+    Request(RequestId, NodeRequest),
     /// The client of a request has gone.
     Cancel(RequestId),
-    /// The daemon ends. The node saves everything, and then handles only [`Input::Saved`]. With `will_restart`, open
-    /// requests get no answer, so that their clients repeat them.
+    /// The daemon ends. The node saves everything, and then handles only [`Input::Saved`]. With
+    /// `will_restart`, open requests get no answer, so that their clients repeat them.
     Stop {
         will_restart: bool,
     },
 }
 
 /// TCP connection whose handshake has succeeded.
-pub struct Handshake {
+pub struct NodeHandshake {
     pub mesh: CompletedHandshake,
     /// Address of this host in the connection; unspecified over UDP.
     pub local: IpAddr,
-    /// Key of the peer and the admissions that it has presented, if the connection was made with host keys.
+    /// Key of the peer and the admissions that it has presented, if the connection was made with
+    /// host keys.
     pub key: Option<(PublicKey, Vec<String>)>,
     /// Session key; `None` without a password or host keys.
     pub session: Option<SessionKey>,
     /// Password proofs; `None` without a password.
-    pub proofs: Option<Proofs>,
+    pub proofs: Option<PasswordProofs>,
     /// Whether the remote address is in one of this host's trusted subnets.
     pub is_trusted: bool,
 }
@@ -119,7 +124,7 @@ pub enum ContainerLife {
 }
 
 /// Action that a node asks for.
-pub enum Output {
+pub enum NodeOutput {
     Connection(ConnectionCommand),
     Path(PathCommand),
     Policy(PolicyOutput),
@@ -127,7 +132,8 @@ pub enum Output {
     Zone(ZoneUpdate),
     /// The named networks have changed.
     Networks(Arc<Networks>),
-    /// Writes to the disk. Saves are carried out in order, and each is answered by [`Input::Saved`].
+    /// Writes to the disk. Saves are carried out in order, and each is answered by
+    /// [`Input::Saved`].
     Save(Save),
     Answer(RequestId, Result<Reply, RequestError>),
     /// Looks for attached containers, whose addresses may be missing from the saved state.
@@ -136,8 +142,8 @@ pub enum Output {
     OwnRanges(Vec<Cidr>),
     /// The addresses that this host may use have changed. The first flush also has this output.
     AddressUse(AddressUse),
-    /// The addresses that each host may use have changed; `None` unless only host keys count. The first flush also has this
-    /// output.
+    /// The addresses that each host may use have changed; `None` unless only host keys count. The
+    /// first flush also has this output.
     AllowedAddresses(Option<Arc<AllowedAddresses>>),
     /// The addresses of the peers that the operator has given have changed.
     GivenPeers(Vec<SocketAddr>),
@@ -145,7 +151,8 @@ pub enum Output {
     Multicast(Filters),
     /// A peer has sent a message to the [unicast channel](crate::unicast).
     Unicast(PeerName, Vec<u8>),
-    /// This host has taken another peer name. The node has to be stopped, and a new one created from the saved state.
+    /// This host has taken another peer name. The node has to be stopped, and a new one created
+    /// from the saved state.
     Renamed,
 }
 
@@ -154,7 +161,8 @@ pub enum Output {
 pub enum AddressUse {
     /// All, as the host is permanent.
     Unlimited,
-    /// The host may use only `ranges` of the subnets in `managed`, and only until `until`, a [`Time::since_boot`].
+    /// The host may use only `ranges` of the subnets in `managed`, and only until `until`, a
+    /// [`Time::since_boot`].
     Leased {
         until: Duration,
         ranges: Vec<Range>,
@@ -193,9 +201,10 @@ pub enum ConnectionCommand {
     Dial {
         target: SocketAddr,
         names: Vec<String>,
-        effort: weave_mesh::targets::Effort,
+        effort: weave_mesh::targets::DialEffort,
     },
-    /// Dials a target over UDP (wire.md 14.8). Answered by [`Input::Connected`] or [`mesh::Input::UdpDialFailed`].
+    /// Dials a target over UDP (wire.md 14.8). Answered by [`Input::Connected`] or
+    /// [`mesh::Input::UdpDialFailed`].
     DialUdp {
         target: SocketAddr,
     },
@@ -207,13 +216,16 @@ pub enum ConnectionCommand {
     Resolve(String),
     /// Starts to read from and write to a connection that the mesh has accepted.
     Start(ConnId),
-    /// Sends an encoded message, which [`Input::Sent`] confirms. The node limits the number of unconfirmed ones.
+    /// Sends an encoded message, which [`Input::Sent`] confirms. The node limits the number of
+    /// unconfirmed ones.
     Send(ConnId, Vec<u8>),
     /// Sends a last message on a connection that has not been started.
     SendAndClose(ConnId, Vec<u8>),
-    /// Answers an applicant with the records of the roster, or refuses it, and closes the connection.
-    Joined(ConnId, Result<Vec<String>, Refusal>),
-    /// An overlay of the connection works, which raises the memory limit for the messages of its peer.
+    /// Answers an applicant with the records of the roster, or refuses it, and closes the
+    /// connection.
+    Joined(ConnId, Result<Vec<String>, AdmissionRefusal>),
+    /// An overlay of the connection works, which raises the memory limit for the messages of its
+    /// peer.
     Proven(ConnId),
     Close(ConnId),
     /// Replaces what future handshakes announce and accept.
@@ -226,7 +238,7 @@ pub enum ConnectionCommand {
 #[derive(Debug, Clone)]
 pub struct HandshakeConfig {
     /// Features to announce. `conn_id` and `trusted` have to be set for each connection.
-    pub features: Features,
+    pub features: PeerFeatures,
     /// Accepted passwords, unless the credentials say that the cluster is locked.
     pub passwords: Option<Passwords>,
     /// Key of this host, and the roster.

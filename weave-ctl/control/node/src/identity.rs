@@ -1,11 +1,13 @@
-//! Peer name of this host, and its claim to that name against clones of the machine (wire.md 12.24).
+//! Peer name of this host, and its claim to that name against clones of the machine (wire.md
+//! 12.24).
 
 use rand::{Rng, RngExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_types::name::{PeerName, ShortId, local_unicast};
 
-/// Minimum time between two changes of name, in seconds, so that other peers cannot force repeated changes.
+/// Minimum time between two changes of name, in seconds, so that other peers cannot force repeated
+/// changes.
 const MIN_RENAME_INTERVAL: u64 = 3600;
 
 /// Saved identity of this host as a peer.
@@ -23,8 +25,9 @@ pub struct PeerIdentity {
     /// Reason why the name was changed after a conflict.
     #[serde(default)]
     pub renamed: Option<String>,
-    /// Whether this host has belonged to an address ring under an earlier name, or before it lost its data. Such a host
-    /// helps to create another ring only if no peer that it knows of can have one.
+    /// Whether this host has belonged to an address ring under an earlier name, or before it lost
+    /// its data. Such a host helps to create another ring only if no peer that it knows of can have
+    /// one.
     #[serde(default)]
     pub had_ring: bool,
 }
@@ -46,7 +49,8 @@ impl PeerIdentity {
         }
     }
 
-    /// Returns the saved identity if it has this name, and otherwise a new one. `now` is in Unix seconds.
+    /// Returns the saved identity if it has this name, and otherwise a new one. `now` is in Unix
+    /// seconds.
     #[must_use]
     pub fn for_name(saved: Option<Self>, name: PeerName, now: u64, rng: &mut impl Rng) -> Self {
         let mut identity = saved
@@ -76,8 +80,8 @@ impl PeerIdentity {
         (Self::KEY.to_owned(), Some(serde_json::json!(self)))
     }
 
-    /// Returns an identity with a random name, because another live peer keeps this one for the reason `why`; `None` if
-    /// the name is too new to change. `now` is in Unix seconds.
+    /// Returns an identity with a random name, because another live peer keeps this one for the
+    /// reason `why`; `None` if the name is too new to change. `now` is in Unix seconds.
     pub(crate) fn successor(&self, why: &str, now: u64, rng: &mut impl Rng) -> Option<Self> {
         if self.renamed.is_some() && now.saturating_sub(self.since) < MIN_RENAME_INTERVAL {
             return None;

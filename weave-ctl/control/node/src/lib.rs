@@ -1,6 +1,6 @@
-//! The control plane of one host as a state machine. A [`Node`] composes the mesh, address allocation, names, network
-//! policy and the paths to the neighbours. It opens no socket or file, starts no task and reads no clock, so the daemon
-//! and the simulator drive the same code.
+//! The control plane of one host as a state machine. A [`Node`] composes the mesh, address
+//! allocation, names, network policy and the paths to the neighbours. It opens no socket or file,
+//! starts no task and reads no clock, so the daemon and the simulator drive the same code.
 //!
 //! ```text
 //! loop {
@@ -31,15 +31,16 @@ pub mod trust;
 pub mod unicast;
 
 pub use events::{
-    AddressUse, ConnectionCommand, ContainerLife, Handshake, HandshakeConfig, Input, Output, Time,
+    AddressUse, ConnectionCommand, ContainerLife, HandshakeConfig, NodeHandshake, NodeInput,
+    NodeOutput, Time,
 };
 pub use identity::PeerIdentity;
 pub use node::restore::RestoreHold;
 pub use node::{AddressConfig, Config, Node};
-pub use report::{Detail, NodeReport, ReportedPath};
-pub use request::{Reply, Request, RequestError, RequestId, Targets};
+pub use report::{NodeReport, ReportDetail, ReportedPath};
+pub use request::{NodeRequest, PeersToDial, Reply, RequestError, RequestId};
 pub use saving::{
-    InvalidValue, KNOWN_PEERS_KEY, Save, SaveFailure, Saved, UDP_ADDRESSES_KEY, Updates,
+    InvalidValue, KNOWN_PEERS_KEY, Save, SaveFailure, SavedNodeState, UDP_ADDRESSES_KEY, Updates,
 };
 pub use trust::{HostKey, TrustRequest};
 pub use weave_membership::nodes::{NodeIdentity, NodeList};

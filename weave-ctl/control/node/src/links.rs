@@ -1,4 +1,5 @@
-//! State of TCP connections that the mesh does not track: their addresses and keys, and their flow control.
+//! State of TCP connections that the mesh does not track: their addresses and keys, and their flow
+//! control.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,13 +10,14 @@ use weave_types::Now;
 
 use crate::send_quota::SendQuota;
 
-/// Number of messages being written to a connection at which further gossip stays in the mesh, which merges it.
+/// Number of messages being written to a connection at which further gossip stays in the mesh,
+/// which merges it.
 const WINDOW: usize = 3;
 /// Maximum number of messages to a peer that wait for the disk while others overtake them.
 const MAX_HELD: usize = 64;
 
 /// One connection.
-struct Link {
+struct ControlLink {
     local: IpAddr,
     remote: SocketAddr,
     /// Key of the overlays, until they are started; `None` if they are not encrypted.
@@ -30,14 +32,14 @@ struct Link {
 
 /// All connections whose handshake has succeeded.
 #[derive(Default)]
-pub(crate) struct Links {
-    by_conn: BTreeMap<ConnId, Link>,
+pub(crate) struct ControlLinks {
+    by_conn: BTreeMap<ConnId, ControlLink>,
     /// Connections that may have something to send and room for it.
     writable: BTreeSet<ConnId>,
     quota: SendQuota,
 }
 
-impl Links {
+impl ControlLinks {
     pub(crate) fn add(
         &mut self,
         conn: ConnId,
@@ -45,7 +47,7 @@ impl Links {
         remote: SocketAddr,
         key: Option<SessionKey>,
     ) {
-        let link = Link {
+        let link = ControlLink {
             local,
             remote,
             key,
@@ -88,8 +90,8 @@ impl Links {
         std::mem::take(&mut self.writable)
     }
 
-    /// Returns whether another message may be taken from the mesh, after `taken` that have not been sent or held back
-    /// yet. If not, the connection becomes writable again later.
+    /// Returns whether another message may be taken from the mesh, after `taken` that have not been
+    /// sent or held back yet. If not, the connection becomes writable again later.
     pub(crate) fn has_room(&mut self, conn: ConnId, taken: usize) -> bool {
         self.by_conn.get(&conn).is_some_and(|link| {
             link.unsent + taken < WINDOW && (link.is_proven || self.quota.has_room(conn))

@@ -1,5 +1,6 @@
-//! Gossip channel `weave-multicast` (wire.md 6.12): the groups to which each host listens, and from them the groups that
-//! each neighbour needs. Whatever is unknown or has no room counts as listening to everything.
+//! Gossip channel `weave-multicast` (wire.md 6.12): the groups to which each host listens, and from
+//! them the groups that each neighbour needs. Whatever is unknown or has no room counts as
+//! listening to everything.
 //!
 //! # Design
 //!
@@ -9,15 +10,17 @@
 //! ```
 //!
 //! A message of IGMP or MLD only tells the daemon which interface to look at
-//! (`weave-ctl/dataplane/reconciler/src/multicast.rs`). Its groups are read from the kernel, in the container's
-//! network namespace (`weave-ctl/dataplane/linux/src/listeners.rs`). A starting daemon therefore knows all listeners
-//! without asking, and there are no queries, timers or suppressed reports that could lose one. The bridge's own
-//! snooping stays off: it would depend on a querier that any container can replace.
+//! (`weave-ctl/dataplane/reconciler/src/multicast.rs`). Its groups are read from the kernel, in the
+//! container's network namespace (`weave-ctl/dataplane/linux/src/listeners.rs`). A starting daemon
+//! therefore knows all listeners without asking, and there are no queries, timers or suppressed
+//! reports that could lose one. The bridge's own snooping stays off: it would depend on a querier
+//! that any container can replace.
 //!
-//! Each host gossips one record with all its groups (`weave-ctl/control/node/src/multicast.rs`). A neighbour needs
-//! the groups of all peers whose route leads through it. Floods keep their spanning trees; sleeve and the BPF
-//! programs (`weave-ebpf/src/multicast.rs`) only leave out copies. Whatever is unknown, or has no room, gets every
-//! group. The map counts only for 1.5 s after the daemon has last confirmed it. docs/reference/traffic.md lists the cases.
+//! Each host gossips one record with all its groups (`weave-ctl/control/node/src/multicast.rs`). A
+//! neighbour needs the groups of all peers whose route leads through it. Floods keep their spanning
+//! trees; sleeve and the BPF programs (`weave-ebpf/src/multicast.rs`) only leave out copies.
+//! Whatever is unknown, or has no room, gets every group. The map counts only for 1.5 s after the
+//! daemon has last confirmed it. docs/reference/traffic.md lists the cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,43 +28,45 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
-use weave_mesh::host_records::{Content, HostChannel, HostRecords};
-use weave_mesh::records::Limits;
-use weave_mesh::signing::Subject;
+use weave_mesh::host_records::{HostChannel, HostRecordContent, HostRecords};
+use weave_mesh::records::ChannelLimits;
+use weave_mesh::signing::SignedSubject;
 use weave_types::name::PeerName;
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-multicast";
 /// Limits, in groups. The longest message has room for all records.
-pub const LIMITS: Limits = Limits {
+pub const LIMITS: ChannelLimits = ChannelLimits {
     message: 4 << 20,
     per_origin: 1024,
     total: 65536,
     reserve: 0,
 };
-/// Bytes of a record that take no room, and those that take as much as a group. They limit the fields of later versions.
+/// Bytes of a record that take no room, and those that take as much as a group. They limit the
+/// fields of later versions.
 const FREE_BYTES: usize = 256;
 const BYTES_PER_GROUP: usize = 48;
 
 /// Addresses of multicast groups.
 pub type Groups = BTreeSet<IpAddr>;
 
-/// Groups that each neighbour needs for itself and the peers behind it, with its short ID. A neighbour that is not listed
-/// needs all.
+/// Groups that each neighbour needs for itself and the peers behind it, with its short ID. A
+/// neighbour that is not listed needs all.
 pub type Filters = BTreeMap<PeerName, (Option<u16>, Groups)>;
 
 /// What one host listens to.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscriptions {
-    /// UID of the daemon. The record says nothing about a later one, which may be of another version.
+    /// UID of the daemon. The record says nothing about a later one, which may be of another
+    /// version.
     uid: u64,
     /// `None` for all groups.
     groups: Option<Groups>,
 }
 
-impl Content for Subscriptions {
-    const SUBJECT: Subject = Subject::Multicast;
-    const LIMITS: Limits = LIMITS;
+impl HostRecordContent for Subscriptions {
+    const SUBJECT: SignedSubject = SignedSubject::Multicast;
+    const LIMITS: ChannelLimits = LIMITS;
 
     fn size(&self, bytes: usize) -> usize {
         let listed = self.groups.as_ref().map_or(0, Groups::len);
@@ -75,14 +80,15 @@ impl Content for Subscriptions {
         })
     }
 
-    /// The first version is derived from the clock, so that it is normally higher than those of an earlier daemon.
+    /// The first version is derived from the clock, so that it is normally higher than those of an
+    /// earlier daemon.
     fn first_version(unix_now: i64) -> u64 {
         unix_now.unsigned_abs() << 20
     }
 }
 
 /// State of the channel.
-pub struct Multicast {
+pub struct MulticastChannel {
     hosts: HostRecords<Subscriptions>,
     /// Whether the topology has changed since `filters` were computed.
     is_stale: bool,
@@ -90,7 +96,7 @@ pub struct Multicast {
     filters: Filters,
 }
 
-impl Multicast {
+impl MulticastChannel {
     /// Creates the channel of the daemon with this name and UID.
     #[must_use]
     pub fn new(peer: PeerName, uid: u64) -> Self {
@@ -119,8 +125,8 @@ impl Multicast {
         self.is_stale = true;
     }
 
-    /// Returns the filters, if they have changed. They hold for all origins. With `is_end_to_end`, each peer gets a
-    /// copy of its own.
+    /// Returns the filters, if they have changed. They hold for all origins. With `is_end_to_end`,
+    /// each peer gets a copy of its own.
     pub fn take_filters(&mut self, mesh: &Mesh, is_end_to_end: bool) -> Option<Filters> {
         self.is_stale |= std::mem::replace(&mut self.is_end_to_end, is_end_to_end) != is_end_to_end;
         self.is_stale |= !self.hosts.take_changed().is_empty();
@@ -157,7 +163,7 @@ impl Multicast {
     }
 }
 
-impl HostChannel for Multicast {
+impl HostChannel for MulticastChannel {
     type Content = Subscriptions;
 
     fn hosts(&self) -> &HostRecords<Subscriptions> {

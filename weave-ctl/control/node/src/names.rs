@@ -1,8 +1,8 @@
-//! WeaveDNS names (control.md 2.3): their registration, the answers that follow from them, and their keys in the store. A
-//! name lasts until the user removes it, or until its container ends.
+//! WeaveDNS names (control.md 2.3): their registration, the answers that follow from them, and
+//! their keys in the store. A name lasts until the user removes it, or until its container ends.
 //!
-//! `NameTable` wraps the gossiped table of names and tracks what has to be saved. It reports changed answers as a `ZoneUpdate`,
-//! which the daemon applies to the zone of the DNS server.
+//! `NameTable` wraps the gossiped table of names and tracks what has to be saved. It reports
+//! changed answers as a `ZoneUpdate`, which the daemon applies to the zone of the DNS server.
 
 pub(crate) mod remote;
 
@@ -13,10 +13,10 @@ use std::sync::Arc;
 use serde_json::Value;
 use weave_membership::members::Members;
 use weave_mesh::channel::ChannelContext;
-use weave_names::entry::{Id, NameScope, Readiness, Tags};
-use weave_names::gaps::Gaps;
-use weave_names::names::{ChangedAnswers, Filter, Names};
-use weave_names::zone::{Answer, Zone};
+use weave_names::entry::{DnsEntryId, EntryTags, NameScope, Readiness};
+use weave_names::gaps::ZoneGaps;
+use weave_names::names::{ChangedAnswers, NameFilter, Names};
+use weave_names::zone::{Zone, ZoneAnswer};
 use weave_policy::workload::{COMPOSE_SERVICE, Workload};
 use weave_types::Now;
 use weave_types::address::Cidr;
@@ -28,11 +28,13 @@ use weave_types::network::Network;
 use self::remote::RemoteNames;
 use crate::{ContainerLife, RequestError, Updates, is_docker_id};
 
-/// Prefix of the keys of names. The value is `true`, or `false` for a name that the user has removed.
+/// Prefix of the keys of names. The value is `true`, or `false` for a name that the user has
+/// removed.
 pub const PREFIX: &str = "name:";
 
-/// Returns the key of a name in the store: the prefix and `ADDRESS HOSTNAME CONTAINER`, with the address in hexadecimal.
-/// The container ID is that of [`Tags::mark`]; only it may contain spaces.
+/// Returns the key of a name in the store: the prefix and `ADDRESS HOSTNAME CONTAINER`, with the
+/// address in hexadecimal. The container ID is that of [`EntryTags::mark`]; only it may contain
+/// spaces.
 #[must_use]
 pub fn key(container: &str, addr: IpAddr, hostname: &str) -> String {
     let addr = match addr {
@@ -77,11 +79,11 @@ fn has_ended(life: &ContainerLife, container: &str) -> bool {
 #[derive(Debug, Default)]
 pub struct ZoneUpdate {
     /// Live answers.
-    names: Vec<(String, Vec<Answer>)>,
+    names: Vec<(String, Vec<ZoneAnswer>)>,
     /// Entries by address, for reverse lookups.
-    addresses: Vec<(IpAddr, Option<Id>)>,
+    addresses: Vec<(IpAddr, Option<DnsEntryId>)>,
     /// What the zone lacks from now on, if that has changed.
-    gaps: Option<Gaps>,
+    gaps: Option<ZoneGaps>,
     members: Option<Arc<Members>>,
 }
 
@@ -115,7 +117,8 @@ pub(crate) struct NameTable {
     pub(crate) remote: RemoteNames,
     /// IPv6 range of each peer, from which the answers in the zone were derived.
     ipv6_ranges: BTreeMap<PeerName, Ipv6Range>,
-    /// Keys of names of Docker containers that the user removed; they are not registered automatically again.
+    /// Keys of names of Docker containers that the user removed; they are not registered
+    /// automatically again.
     removed: BTreeSet<String>,
     /// Docker containers with names from an earlier run, which may have ended meanwhile.
     restored: BTreeSet<String>,
@@ -162,14 +165,15 @@ impl NameTable {
                 continue;
             };
 
-            // Names that Weave Net has saved have no scope. The runtime supplies it later, when the container is inspected.
+            // Names that Weave Net has saved have no scope. The runtime supplies it later, when the
+            // container is inspected.
             let (owner, scope) = NameScope::split(container);
             let marked = match scope {
                 NameScope::WeaveNet => NameScope::Plain.mark(owner),
                 _ => container.to_owned(),
             };
 
-            if Tags::of(container).is_some_and(|tags| tags.is_unready) {
+            if EntryTags::of(container).is_some_and(|tags| tags.is_unready) {
                 self.unready.insert(owner.to_owned());
             }
             if marked != container {
@@ -198,7 +202,7 @@ impl NameTable {
     pub(crate) fn add(
         &mut self,
         out: &mut dyn ChannelContext,
-        (owner, scope, mut tags): (&str, &NameScope, Tags),
+        (owner, scope, mut tags): (&str, &NameScope, EntryTags),
         (addr, name): (IpAddr, &str),
         unless_removed: bool,
     ) -> Result<(), RequestError> {
@@ -216,7 +220,8 @@ impl NameTable {
             .map_err(RequestError::bad)
     }
 
-    /// Returns whether the user has removed the name with this key, whatever its scope and tags were.
+    /// Returns whether the user has removed the name with this key, whatever its scope and tags
+    /// were.
     fn is_removed(&self, unmarked: &str) -> bool {
         let next = self.removed.range(unmarked.to_owned()..).next();
         next.is_some_and(|key| NameScope::split(key).0 == unmarked)
@@ -228,10 +233,10 @@ impl NameTable {
         name: &str,
         network: Option<Network>,
         container: Option<&Workload>,
-    ) -> Tags {
+    ) -> EntryTags {
         let short = strip_domain(name, self.names.domain()).unwrap_or(name);
         let service = container.and_then(|own| own.labels.get(COMPOSE_SERVICE));
-        Tags {
+        EntryTags {
             is_primary: network.is_some() && container.is_some_and(|own| own.name == short),
             is_service: network.is_some() && service.is_some_and(|service| service == short),
             network: network.map(Arc::new),
@@ -255,8 +260,9 @@ impl NameTable {
         }
     }
 
-    /// Removes names. Those of Docker containers are marked as removed, or the next launch would register them again.
-    pub(crate) fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) {
+    /// Removes names. Those of Docker containers are marked as removed, or the next launch would
+    /// register them again.
+    pub(crate) fn remove(&mut self, out: &mut dyn ChannelContext, filter: &NameFilter) {
         self.collect_changes();
         self.names.remove(out, filter);
 
@@ -276,7 +282,8 @@ impl NameTable {
             ContainerLife::Running { ids, first: false } => {
                 self.names.remove_stopped_containers(out, ids, is_docker_id)
             }
-            // Only names from an earlier run are checked against the first list. Others may be newer than the list.
+            // Only names from an earlier run are checked against the first list. Others may be
+            // newer than the list.
             ContainerLife::Running { first: true, .. } => {
                 let restored = std::mem::take(&mut self.restored);
                 for id in restored.iter().filter(|id| has_ended(life, id)) {
@@ -345,14 +352,14 @@ impl NameTable {
         for name in &changed.names {
             let origins = names
                 .answers(name)
-                .map(Id::origin)
+                .map(DnsEntryId::origin)
                 .filter(|peer| *peer != self.own);
             self.remote.set_origins(now, name, origins.collect());
         }
         for addr in &changed.addrs {
             let origin = names
                 .reverse(*addr)
-                .map(Id::origin)
+                .map(DnsEntryId::origin)
                 .filter(|peer| *peer != self.own);
             self.remote
                 .set_origins(now, &addr.to_string(), origin.into_iter().collect());
@@ -390,8 +397,8 @@ impl NameTable {
 
         for addr in changed.addrs {
             let entry = self.names.reverse(addr).cloned();
-            // This host's IPv6 range is used for all addresses: peers should have the same one, and `weave doctor`
-            // reports those that do not.
+            // This host's IPv6 range is used for all addresses: peers should have the same one, and
+            // `weave doctor` reports those that do not.
             if let IpAddr::V4(addr) = addr
                 && let Some(implied) = implied(self.ipv6.as_ref(), addr)
             {
@@ -404,7 +411,7 @@ impl NameTable {
     }
 
     /// Returns the DNS answer for a live entry, with the IPv6 address that an IPv4 address implies.
-    fn answer(&self, id: &Id) -> Answer {
+    fn answer(&self, id: &DnsEntryId) -> ZoneAnswer {
         let origin = id.origin();
         let (addr, ipv6) = match id.ip() {
             IpAddr::V4(addr) if self.names.is_ipv4_only(id) => (Some(addr), None),
@@ -419,7 +426,7 @@ impl NameTable {
         };
 
         let local = origin == self.own;
-        Answer {
+        ZoneAnswer {
             addr,
             ipv6,
             origin,

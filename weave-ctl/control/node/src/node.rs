@@ -1,12 +1,13 @@
 //! Composition of the parts: where each input goes, and the order in which changes leave the node.
 //!
 //! # States
-//! A node is *starting* until it knows the attached containers and has tried its first connections, and then
-//! *running*. It is *renamed* once it has chosen another peer name, and *stopped* after `Input::Stop`.
+//! A node is *starting* until it knows the attached containers and has tried its first connections,
+//! and then *running*. It is *renamed* once it has chosen another peer name, and *stopped* after
+//! `Input::Stop`.
 //!
 //! # Invariants
-//! - Requests that need the complete state are served only while the node is running, and policy is updated
-//!   only then.
+//! - Requests that need the complete state are served only while the node is running, and policy is
+//!   updated only then.
 //! - A change of the roster takes effect before the next input.
 //! - A stopped node handles only the results of saves.
 
@@ -28,15 +29,15 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use weave_ipam::allocator::{self, Allocator, Changes};
+use weave_ipam::allocator::{self, Allocator, IpamChanges};
 use weave_ipam::mode::InitMode;
 use weave_membership::passwords::Passwords;
 use weave_membership::roster::{Applicant, SecretKey};
 use weave_mesh::candidates::AddressSettings;
 use weave_mesh::core::{self as mesh, Mesh};
-use weave_mesh::name_claim::Claim;
+use weave_mesh::name_claim::PeerNameClaim;
 use weave_names::names::Names;
-use weave_networks::Registry;
+use weave_networks::NetworkRegistry;
 use weave_paths::Paths;
 use weave_types::Now;
 use weave_types::address::{Cidr, IpNetwork};
@@ -45,30 +46,31 @@ use weave_types::connection::ConnectionError;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::next_multiple;
 
-pub(crate) use self::members::Waiting;
+pub(crate) use self::members::CredentialsWaiter;
 use self::restore::RestoreHold;
-use crate::addresses::Addresses;
-use crate::links::Links;
-use crate::multicast::Multicast;
+use crate::addresses::HostAllocator;
+use crate::links::ControlLinks;
+use crate::multicast::MulticastChannel;
 use crate::names::remote::{self, RemoteNames};
 use crate::names::{self, NameTable};
-use crate::node::indirect::Occasion;
-use crate::parts::{Gossip, Parts};
+use crate::node::indirect::NoticeTrigger;
+use crate::parts::{GossipParts, NodeGossip};
 use crate::passwords::Keyring;
 use crate::policy::{self, Policy, PolicyInput};
 use crate::request::Reply;
-use crate::saving::{Held, Saving, TargetChange, Then};
-use crate::trust::{HostKey, Trust};
-use crate::unicast::{self, Notices, UnicastChannel};
+use crate::saving::{AfterSaveAction, HeldOutput, SaveQueue, TargetChange};
+use crate::trust::{HostKey, HostTrust};
+use crate::unicast::{self, NoticeHandling, UnicastChannel};
 use crate::{
-    ConnectionCommand, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity, Request,
-    RequestError, RequestId, Save, Saved, Targets, Time, UDP_ADDRESSES_KEY,
+    ConnectionCommand, InvalidValue, KNOWN_PEERS_KEY, NodeInput, NodeOutput, NodeRequest,
+    PeerIdentity, PeersToDial, RequestError, RequestId, Save, SavedNodeState, Time,
+    UDP_ADDRESSES_KEY,
 };
 
 /// Interval of the periodic tasks (control.md 1.10).
 const TICK: Duration = Duration::from_secs(5);
-/// Maximum time for which requests wait for the first connection attempts. They wait because a peer with the same name
-/// may force this host to restart under another name.
+/// Maximum time for which requests wait for the first connection attempts. They wait because a peer
+/// with the same name may force this host to restart under another name.
 const MAX_CONNECT_TIME: Duration = Duration::from_secs(2);
 
 /// Settings of a node.
@@ -86,7 +88,7 @@ pub struct Config {
     /// Largest number of hosts that form a full mesh.
     pub full_mesh_limit: usize,
     /// Peers to dial at the start.
-    pub targets: Targets,
+    pub targets: PeersToDial,
     /// Accepted passwords, if any.
     pub passwords: Option<Passwords>,
     pub host_key: HostKey,
@@ -118,13 +120,14 @@ pub struct AddressConfig {
 }
 
 /// Stage in the life of a node.
-enum Stage {
-    /// With incomplete state the node might allocate addresses that are in use, so it delays requests.
+enum NodeStage {
+    /// With incomplete state the node might allocate addresses that are in use, so it delays
+    /// requests.
     Starting {
         /// End of the wait for the first connection attempts.
         connect_until: Now,
         knows_attached: bool,
-        delayed: Vec<(RequestId, Request)>,
+        delayed: Vec<(RequestId, NodeRequest)>,
     },
     Running,
     /// Another name has been saved.
@@ -136,35 +139,36 @@ enum Stage {
 pub struct Node {
     config: Config,
     identity: PeerIdentity,
-    /// Claim to the name as announced last; `None` before the first [`HandshakeConfig`](crate::HandshakeConfig).
-    claim: Option<Claim>,
+    /// Claim to the name as announced last; `None` before the first
+    /// [`HandshakeConfig`](crate::HandshakeConfig).
+    claim: Option<PeerNameClaim>,
     rng: SmallRng,
-    stage: Stage,
-    gossip: Gossip,
+    stage: NodeStage,
+    gossip: NodeGossip,
     paths: Paths,
-    links: Links,
+    links: ControlLinks,
     keyring: Keyring,
-    effects: members::Effects,
+    effects: members::RosterEffects,
     /// `None` outside Kubernetes.
-    nodes: Option<kubernetes::Nodes>,
-    /// Content of the last [`Output::AllowedAddresses`].
+    nodes: Option<kubernetes::KubernetesNodes>,
+    /// Content of the last [`NodeOutput::AllowedAddresses`].
     allowed: Option<Option<Arc<AllowedAddresses>>>,
     /// Whether the ring, the roster or the named networks have changed since then.
     is_allowed_stale: bool,
-    leases: leases::Leases,
+    leases: leases::HostLeases,
     /// `None` unless this host was restored from a backup, and has not caught up.
     hold: Option<RestoreHold>,
-    saving: Saving,
+    saving: SaveQueue,
     /// Output that waits for changes of the allocator which are not being saved yet.
-    held: Held,
+    held: HeldOutput,
     /// Whether [`Save::Membership`] is in progress or has succeeded.
     is_member_saved: bool,
-    /// Content of the last [`Output::GivenPeers`].
+    /// Content of the last [`NodeOutput::GivenPeers`].
     given_peers: Vec<SocketAddr>,
     next_tick: Now,
     /// Earliest time at which the addresses of peers are saved again.
     save_peers_at: Now,
-    out: Vec<Output>,
+    out: Vec<NodeOutput>,
 }
 
 fn is_due(time: Time, deadline: Option<Now>) -> bool {
@@ -176,7 +180,11 @@ impl Node {
     ///
     /// # Errors
     /// Fails if a saved value has the wrong form.
-    pub fn new(time: Time, mut config: Config, mut saved: Saved) -> Result<Self, InvalidValue> {
+    pub fn new(
+        time: Time,
+        mut config: Config,
+        mut saved: SavedNodeState,
+    ) -> Result<Self, InvalidValue> {
         let mut rng = SmallRng::seed_from_u64(config.seed);
         let known = Some(saved.identity.clone());
         let identity =
@@ -196,7 +204,8 @@ impl Node {
         };
         let mut mesh = Mesh::new(settings, time.now);
         mesh.start_version_at(time.unix_ms);
-        // Without sleeve, a host exchanges frames only with neighbours and through relays that read them.
+        // Without sleeve, a host exchanges frames only with neighbours and through relays that read
+        // them.
         if config.paths.has_sleeve {
             mesh.set_full_mesh_limit(config.full_mesh_limit);
         }
@@ -222,15 +231,15 @@ impl Node {
             hold.get_or_insert_default();
         }
 
-        let mut saving = Saving::default();
+        let mut saving = SaveQueue::default();
         let has_new_name = identity.renamed.is_some();
         if let Some(earlier) = saved
             .addresses
             .take_if(|earlier| has_new_name && earlier.peer != name)
         {
             let renamed = saved.addresses.insert(earlier.renamed(name));
-            let changes = Changes::all(renamed.clone());
-            saving.start(Save::LearntAddresses(changes), Then::Nothing);
+            let changes = IpamChanges::all(renamed.clone());
+            saving.start(Save::LearntAddresses(changes), AfterSaveAction::Nothing);
         }
 
         let addresses = config.addresses.as_ref().map(|addresses| {
@@ -254,7 +263,7 @@ impl Node {
             if identity.had_ring {
                 allocator.set_had_ring();
             }
-            Addresses::new(allocator)
+            HostAllocator::new(allocator)
         });
 
         let domain = config.domain.as_ref();
@@ -272,23 +281,23 @@ impl Node {
 
         let remote = RemoteNames::restore(time.now, saved.prefixed(remote::PREFIX)?, ranges);
         let nickname = config.nickname.clone();
-        let parts = Parts {
+        let parts = GossipParts {
             addresses,
             networks: networks::restore(time, &config, &saved)?,
             takeovers: Default::default(),
             names: domain.map(|domain| NameTable::new(name, domain, config.ipv6, remote)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
-            multicast: Multicast::new(name, uid),
-            unicast: UnicastChannel::new(unicast::MAX_MESSAGE, Notices::Dropped),
-            indirect: UnicastChannel::new(indirect::MAX_MESSAGE, Notices::Relayed),
-            restores: UnicastChannel::new(restore::MAX_MESSAGE, Notices::Dropped),
-            trust: Trust::new(
+            multicast: MulticastChannel::new(name, uid),
+            unicast: UnicastChannel::new(unicast::MAX_MESSAGE, NoticeHandling::Dropped),
+            indirect: UnicastChannel::new(indirect::MAX_MESSAGE, NoticeHandling::Relayed),
+            restores: UnicastChannel::new(restore::MAX_MESSAGE, NoticeHandling::Dropped),
+            trust: HostTrust::new(
                 Applicant { name, nickname },
                 std::mem::take(&mut config.host_key),
             ),
         };
 
-        let mut gossip = Gossip::new(mesh, parts);
+        let mut gossip = NodeGossip::new(mesh, parts);
         gossip.parts.trust.is_on_hold = hold.is_some();
         let names = saved.prefixed(names::PREFIX)?;
         gossip.names(time, |table, out| table.restore(out, names));
@@ -299,9 +308,11 @@ impl Node {
             nodes: config
                 .node_key
                 .take()
-                .map(|spare| kubernetes::Nodes::restore(&saved, name, spare, has_password))
+                .map(|spare| {
+                    kubernetes::KubernetesNodes::restore(&saved, name, spare, has_password)
+                })
                 .transpose()?,
-            stage: Stage::Starting {
+            stage: NodeStage::Starting {
                 connect_until: time.now + MAX_CONNECT_TIME,
                 knows_attached: config.addresses.is_none(),
                 delayed: Vec::new(),
@@ -309,7 +320,7 @@ impl Node {
             out: config
                 .addresses
                 .is_some()
-                .then_some(Output::FindAttached)
+                .then_some(NodeOutput::FindAttached)
                 .into_iter()
                 .collect(),
             paths: Paths::new(
@@ -324,14 +335,14 @@ impl Node {
             claim: None,
             rng,
             gossip,
-            links: Links::default(),
-            effects: members::Effects::default(),
+            links: ControlLinks::default(),
+            effects: members::RosterEffects::default(),
             allowed: None,
             is_allowed_stale: true,
-            leases: leases::Leases::new(uid),
+            leases: leases::HostLeases::new(uid),
             hold,
             saving,
-            held: Held::default(),
+            held: HeldOutput::default(),
             given_peers: Vec::new(),
             is_member_saved: false,
             next_tick: time.now + TICK,
@@ -369,25 +380,26 @@ impl Node {
     /// Returns whether the node has been stopped, and has saved everything.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        matches!(self.stage, Stage::Stopped) && self.saving.is_idle()
+        matches!(self.stage, NodeStage::Stopped) && self.saving.is_idle()
     }
 
     /// Returns the outputs since the last call.
-    pub fn take_outputs(&mut self) -> Vec<Output> {
+    pub fn take_outputs(&mut self) -> Vec<NodeOutput> {
         std::mem::take(&mut self.out)
     }
 
-    /// Returns the time at which [`Self::flush`] has to be called even without an input. It may have passed.
+    /// Returns the time at which [`Self::flush`] has to be called even without an input. It may
+    /// have passed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Now> {
         let start = match self.stage {
-            Stage::Stopped => return None,
-            Stage::Starting {
+            NodeStage::Stopped => return None,
+            NodeStage::Starting {
                 connect_until,
                 knows_attached,
                 ..
             } => knows_attached.then_some(connect_until),
-            Stage::Running | Stage::Renamed => None,
+            NodeStage::Running | NodeStage::Renamed => None,
         };
 
         let deadlines = [
@@ -411,25 +423,27 @@ impl Node {
     }
 
     /// Handles an input. [`Self::flush`] must follow, after any number of further inputs.
-    pub fn handle(&mut self, time: Time, input: Input) {
+    pub fn handle(&mut self, time: Time, input: NodeInput) {
         match input {
-            Input::Saved(result) => self.on_saved(time, result),
-            _ if matches!(self.stage, Stage::Stopped) => {}
-            Input::Connected(handshake) => self.on_connected(time, *handshake),
-            Input::Applicant(conn, applicant) => self.on_applicant(time, conn, applicant),
-            Input::Lease(until) => self.leases.lessee.inherit(until),
-            Input::Refused(records) => drop(self.gossip.parts.trust.add(&records)),
-            Input::Mesh(input) => {
+            NodeInput::Saved(result) => self.on_saved(time, result),
+            _ if matches!(self.stage, NodeStage::Stopped) => {}
+            NodeInput::Connected(handshake) => self.on_connected(time, *handshake),
+            NodeInput::Applicant(conn, applicant) => self.on_applicant(time, conn, applicant),
+            NodeInput::Lease(until) => self.leases.lessee.inherit(until),
+            NodeInput::Refused(records) => drop(self.gossip.parts.trust.add(&records)),
+            NodeInput::Mesh(input) => {
                 match &input {
-                    mesh::Input::Received { conn, message } => self.receive_proof(*conn, message),
-                    mesh::Input::Closed { conn, .. } => self.disconnect(*conn),
+                    mesh::MeshInput::Received { conn, message } => {
+                        self.receive_proof(*conn, message)
+                    }
+                    mesh::MeshInput::Closed { conn, .. } => self.disconnect(*conn),
                     _ => {}
                 }
                 self.gossip.handle(time, input);
             }
-            Input::Sent(conn) => self.links.sent(time.now, conn),
-            Input::Path(input) => self.paths.handle(time.now, &self.gossip.mesh, input),
-            Input::Policy(input) => {
+            NodeInput::Sent(conn) => self.links.sent(time.now, conn),
+            NodeInput::Path(input) => self.paths.handle(time.now, &self.gossip.mesh, input),
+            NodeInput::Policy(input) => {
                 let (policy, context) = self.gossip.policy(time);
                 let is_port = matches!(input, PolicyInput::Ports(_));
                 policy.handle(&context, input);
@@ -438,38 +452,38 @@ impl Node {
                     self.update_claim();
                 }
             }
-            Input::HostAddresses(addresses) => self.on_host_addresses(time, addresses),
-            Input::Attached(found) => {
+            NodeInput::HostAddresses(addresses) => self.on_host_addresses(time, addresses),
+            NodeInput::Attached(found) => {
                 self.gossip
                     .addresses(time, |addresses, out| addresses.claim_attached(out, &found));
-                if let Stage::Starting { knows_attached, .. } = &mut self.stage {
+                if let NodeStage::Starting { knows_attached, .. } = &mut self.stage {
                     *knows_attached = true;
                 }
             }
-            Input::ContainerIpv6(present) => drop(
+            NodeInput::ContainerIpv6(present) => drop(
                 self.gossip
                     .names(time, |names, out| names.set_container_ipv6(out, &present)),
             ),
-            Input::Groups(groups) => self
+            NodeInput::Groups(groups) => self
                 .gossip
                 .multicast(time, |multicast, out| multicast.listen(out, groups)),
-            Input::Container(life) => {
+            NodeInput::Container(life) => {
                 self.gossip
                     .names(time, |names, out| names.on_container(out, &life));
                 self.update_attached_addresses();
                 self.gossip
                     .addresses(time, |addresses, out| addresses.on_container(out, &life));
             }
-            Input::Readiness(id, readiness) => {
+            NodeInput::Readiness(id, readiness) => {
                 self.gossip
                     .names(time, |names, out| names.set_readiness(out, &id, readiness));
             }
-            Input::Unicast(to, message) => self.gossip.send_unicast(time, to, message),
-            Input::Save(key, value) => self.saving.update([(key, value)]),
-            Input::Disk(failure) => self.on_disk(time, failure),
-            Input::Request(id, request) => self.on_request(time, id, request),
-            Input::Cancel(id) => self.cancel(id),
-            Input::Stop { will_restart } => return self.stop(time, will_restart),
+            NodeInput::Unicast(to, message) => self.gossip.send_unicast(time, to, message),
+            NodeInput::Save(key, value) => self.saving.update([(key, value)]),
+            NodeInput::Disk(failure) => self.on_disk(time, failure),
+            NodeInput::Request(id, request) => self.on_request(time, id, request),
+            NodeInput::Cancel(id) => self.cancel(id),
+            NodeInput::Stop { will_restart } => return self.stop(time, will_restart),
         }
 
         // A revocation takes effect before the next message is read.
@@ -478,10 +492,11 @@ impl Node {
         self.settle(time);
     }
 
-    /// Handles expired timers, and does the work that follows from all inputs since the last call: forwarding tables
-    /// first, then the DNS zone and network policy, then saves, and what may leave before them.
+    /// Handles expired timers, and does the work that follows from all inputs since the last call:
+    /// forwarding tables first, then the DNS zone and network policy, then saves, and what may
+    /// leave before them.
     pub fn flush(&mut self, time: Time) {
-        if !matches!(self.stage, Stage::Stopped) {
+        if !matches!(self.stage, NodeStage::Stopped) {
             self.serve_restores(time);
             self.serve_leases(time);
             self.withhold_names(time);
@@ -496,22 +511,22 @@ impl Node {
             self.paths.flush(time.now, &mut self.gossip.mesh);
 
             self.announce_allowed();
-            let Gossip { mesh, parts, .. } = &mut self.gossip;
+            let NodeGossip { mesh, parts, .. } = &mut self.gossip;
             let is_sent_to_each = self.paths.is_end_to_end() && !mesh.is_partial();
             let filters = parts.multicast.take_filters(mesh, is_sent_to_each);
-            self.out.extend(filters.map(Output::Multicast));
+            self.out.extend(filters.map(NodeOutput::Multicast));
 
             for (from, message) in parts.unicast.received.drain(..) {
-                self.out.push(Output::Unicast(from, message));
+                self.out.push(NodeOutput::Unicast(from, message));
             }
             if let Some(names) = &mut parts.names {
                 self.out
-                    .extend(names.take_zone_update(time.now).map(Output::Zone));
+                    .extend(names.take_zone_update(time.now).map(NodeOutput::Zone));
                 self.saving.update(names.remote.take_due(time.now));
                 self.saving.update(names.take_unsaved());
             }
 
-            let is_started = matches!(self.stage, Stage::Running);
+            let is_started = matches!(self.stage, NodeStage::Running);
             let (policy, context) = self.gossip.policy(time);
             self.saving
                 .update(policy.flush(&context, is_started, &mut self.out));
@@ -528,15 +543,16 @@ impl Node {
             .ne(self.given_peers.iter().copied())
         {
             self.given_peers = self.gossip.mesh.target_addresses().collect();
-            self.out.push(Output::GivenPeers(self.given_peers.clone()));
+            self.out
+                .push(NodeOutput::GivenPeers(self.given_peers.clone()));
         }
 
         let saves = self.saving.take_saves(time.now, self.gossip.mesh.targets());
-        self.out.extend(saves.into_iter().map(Output::Save));
+        self.out.extend(saves.into_iter().map(NodeOutput::Save));
     }
 
     fn connection(&mut self, command: ConnectionCommand) {
-        self.out.push(Output::Connection(command));
+        self.out.push(NodeOutput::Connection(command));
     }
 
     /// Gives each of these requests the same answer.
@@ -547,13 +563,13 @@ impl Node {
     ) {
         self.out.extend(
             ids.into_iter()
-                .map(|id| Output::Answer(id, result.clone().map(Reply::Done))),
+                .map(|id| NodeOutput::Answer(id, result.clone().map(Reply::Done))),
         );
     }
 
     /// Runs the delayed requests if the start is complete.
     fn finish_start(&mut self, time: Time) {
-        if let Stage::Starting {
+        if let NodeStage::Starting {
             connect_until,
             knows_attached: true,
             delayed,
@@ -561,7 +577,7 @@ impl Node {
             && (*connect_until <= time.now || !self.gossip.mesh.membership(time.now).connecting)
         {
             let delayed = std::mem::take(delayed);
-            self.stage = Stage::Running;
+            self.stage = NodeStage::Running;
             for (id, request) in delayed {
                 self.on_request(time, id, request);
             }
@@ -570,7 +586,7 @@ impl Node {
 
     fn run_timers(&mut self, time: Time) {
         if is_due(time, self.gossip.mesh.next_deadline()) {
-            self.gossip.handle(time, mesh::Input::Tick);
+            self.gossip.handle(time, mesh::MeshInput::Tick);
         }
         self.paths.tick(time.now, &self.gossip.mesh);
 
@@ -600,25 +616,27 @@ impl Node {
         self.announce_own_ranges();
         self.gossip
             .names(time, |names, out| names.channel().tick(out));
-        self.gossip.multicast(time, Multicast::tick);
-        self.gossip.with_networks(time, Registry::tick);
+        self.gossip.multicast(time, MulticastChannel::tick);
+        self.gossip.with_networks(time, NetworkRegistry::tick);
 
         self.announce_own_addresses(time);
         self.tick_roster(time);
-        self.give_notice(time, Occasion::Tick);
+        self.give_notice(time, NoticeTrigger::Tick);
         self.update_claim();
 
         if self.gossip.allocator().is_some_and(Allocator::has_ring) && !self.is_member_saved {
             self.is_member_saved = true;
-            self.saving
-                .start(Save::Membership(self.identity.name), Then::Member);
+            self.saving.start(
+                Save::Membership(self.identity.name),
+                AfterSaveAction::Member,
+            );
         }
     }
 
     fn announce_own_ranges(&mut self) {
         if let Some(addresses) = &mut self.gossip.parts.addresses {
             self.out
-                .extend(addresses.take_own_ranges().map(Output::OwnRanges));
+                .extend(addresses.take_own_ranges().map(NodeOutput::OwnRanges));
         }
     }
 
@@ -636,7 +654,8 @@ impl Node {
         if let Some(networks) = &mut self.gossip.parts.networks {
             open.extend(networks.take_waiting());
         }
-        if let Stage::Starting { delayed, .. } = std::mem::replace(&mut self.stage, Stage::Stopped)
+        if let NodeStage::Starting { delayed, .. } =
+            std::mem::replace(&mut self.stage, NodeStage::Stopped)
         {
             open.extend(delayed.into_iter().map(|(id, _)| id));
         }

@@ -1,7 +1,9 @@
-//! The mesh with the parts that gossip over it. A part can send only while the mesh lends it its channel.
+//! The mesh with the parts that gossip over it. A part can send only while the mesh lends it its
+//! channel.
 //!
-//! `Parts` holds the state behind each gossip channel. `Gossip` pairs it with the mesh, has one helper for each part that runs a
-//! closure with that part's channel, and queues the mesh's outputs for the node.
+//! `GossipParts` holds the state behind each gossip channel. `NodeGossip` pairs it with the mesh,
+//! has one helper for each part that runs a closure with that part's channel, and queues the mesh's
+//! outputs for the node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,45 +13,45 @@ use weave_ipam::delegations;
 use weave_ipam::takeover_channel::{self, TakeoverChannel, TakeoverMessage};
 use weave_mesh::ConnId;
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
-use weave_mesh::core::{Input, Mesh, Output};
-use weave_mesh::message::Message;
+use weave_mesh::core::{Mesh, MeshInput, MeshOutput};
+use weave_mesh::message::MeshMessage;
 use weave_mesh::outgoing::has_local_state;
 use weave_names::names;
-use weave_networks::Registry;
+use weave_networks::NetworkRegistry;
 use weave_policy::gossip as policy;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
 use crate::Time;
-use crate::addresses::Addresses;
-use crate::multicast::{self, Multicast};
+use crate::addresses::HostAllocator;
+use crate::multicast::{self, MulticastChannel};
 use crate::names::NameTable;
 use crate::node::{indirect, restore};
-use crate::policy::{Context, Policy};
-use crate::trust::{self, Surroundings, Trust};
+use crate::policy::{Policy, PolicyContext};
+use crate::trust::{self, HostTrust, TrustContext};
 use crate::unicast::{self, UnicastChannel};
 
 /// Parts with a gossip channel.
-pub(crate) struct Parts {
+pub(crate) struct GossipParts {
     /// `None` if address allocation is disabled.
-    pub(crate) addresses: Option<Addresses>,
+    pub(crate) addresses: Option<HostAllocator>,
     /// `None` if address allocation is disabled.
-    pub(crate) networks: Option<Registry>,
+    pub(crate) networks: Option<NetworkRegistry>,
     /// Messages about takeovers of address space.
     pub(crate) takeovers: TakeoverChannel,
     /// `None` if WeaveDNS is disabled.
     pub(crate) names: Option<NameTable>,
     pub(crate) policy: Policy,
-    pub(crate) multicast: Multicast,
+    pub(crate) multicast: MulticastChannel,
     pub(crate) unicast: UnicastChannel,
     /// Messages of indirect peers.
     pub(crate) indirect: UnicastChannel,
     /// Questions of restored hosts, and their answers.
     pub(crate) restores: UnicastChannel,
-    pub(crate) trust: Trust,
+    pub(crate) trust: HostTrust,
 }
 
-impl Channels for Parts {
+impl Channels for GossipParts {
     fn names(&self) -> Vec<&'static str> {
         // A host without address allocation uses the takeover channel to say that it leaves.
         let mut names = Vec::new();
@@ -74,7 +76,7 @@ impl Channels for Parts {
             }
             (takeover_channel::CHANNEL, ..) => Some(&mut self.takeovers),
             (names::CHANNEL, _, Some(names)) => Some(names.channel()),
-            (weave_networks::CHANNEL, ..) => self.networks.as_mut().map(Registry::channel),
+            (weave_networks::CHANNEL, ..) => self.networks.as_mut().map(NetworkRegistry::channel),
             (policy::CHANNEL, ..) => Some(self.policy.channel()),
             (multicast::CHANNEL, ..) => Some(&mut self.multicast),
             (unicast::CHANNEL, ..) => Some(&mut self.unicast),
@@ -87,14 +89,14 @@ impl Channels for Parts {
 }
 
 /// Mesh and parts, with the mesh's outputs that the node has not handled yet.
-pub(crate) struct Gossip {
+pub(crate) struct NodeGossip {
     pub(crate) mesh: Mesh,
-    pub(crate) parts: Parts,
-    outputs: VecDeque<Output>,
+    pub(crate) parts: GossipParts,
+    outputs: VecDeque<MeshOutput>,
 }
 
-impl Gossip {
-    pub(crate) fn new(mut mesh: Mesh, parts: Parts) -> Self {
+impl NodeGossip {
+    pub(crate) fn new(mut mesh: Mesh, parts: GossipParts) -> Self {
         mesh.register_channels(parts.names());
         Self {
             mesh,
@@ -104,10 +106,10 @@ impl Gossip {
     }
 
     pub(crate) fn allocator(&self) -> Option<&Allocator> {
-        self.parts.addresses.as_ref().map(Addresses::allocator)
+        self.parts.addresses.as_ref().map(HostAllocator::allocator)
     }
 
-    pub(crate) fn handle(&mut self, time: Time, input: Input) {
+    pub(crate) fn handle(&mut self, time: Time, input: MeshInput) {
         self.outputs.extend(
             self.mesh
                 .handle(time.now, time.unix_s(), input, &mut self.parts),
@@ -115,11 +117,11 @@ impl Gossip {
     }
 
     /// Sends a message to a neighbour, bypassing the channels.
-    pub(crate) fn send(&mut self, time: Time, conn: ConnId, message: Message) {
-        self.handle(time, Input::Send { conn, message });
+    pub(crate) fn send(&mut self, time: Time, conn: ConnId, message: MeshMessage) {
+        self.handle(time, MeshInput::Send { conn, message });
     }
 
-    pub(crate) fn next_output(&mut self) -> Option<Output> {
+    pub(crate) fn next_output(&mut self) -> Option<MeshOutput> {
         self.outputs.pop_front()
     }
 
@@ -144,7 +146,7 @@ impl Gossip {
         &mut self,
         time: Time,
         channel: &'static str,
-        act: impl FnOnce(&mut Parts, &mut dyn ChannelContext) -> R,
+        act: impl FnOnce(&mut GossipParts, &mut dyn ChannelContext) -> R,
     ) -> R {
         let (result, outputs) =
             self.mesh
@@ -157,7 +159,7 @@ impl Gossip {
     pub(crate) fn addresses<R>(
         &mut self,
         time: Time,
-        act: impl FnOnce(&mut Addresses, &mut dyn ChannelContext) -> R,
+        act: impl FnOnce(&mut HostAllocator, &mut dyn ChannelContext) -> R,
     ) -> Option<R> {
         self.with(time, allocator::CHANNEL, |parts, out| {
             Some(act(parts.addresses.as_mut()?, out))
@@ -173,7 +175,8 @@ impl Gossip {
         self.addresses(time, |addresses, out| act(addresses.allocator_mut(), out));
     }
 
-    /// Has the allocator apply the delegations that have arrived, and broadcasts those that it has signed.
+    /// Has the allocator apply the delegations that have arrived, and broadcasts those that it has
+    /// signed.
     pub(crate) fn follow_delegations(&mut self, time: Time) {
         if self
             .allocator()
@@ -215,7 +218,7 @@ impl Gossip {
     pub(crate) fn with_networks(
         &mut self,
         time: Time,
-        act: impl FnOnce(&mut Registry, &mut dyn ChannelContext),
+        act: impl FnOnce(&mut NetworkRegistry, &mut dyn ChannelContext),
     ) {
         self.with(time, weave_networks::CHANNEL, |parts, out| {
             if let Some(networks) = &mut parts.networks {
@@ -228,7 +231,7 @@ impl Gossip {
     pub(crate) fn multicast(
         &mut self,
         time: Time,
-        act: impl FnOnce(&mut Multicast, &mut dyn ChannelContext),
+        act: impl FnOnce(&mut MulticastChannel, &mut dyn ChannelContext),
     ) {
         self.with(time, multicast::CHANNEL, |parts, out| {
             act(&mut parts.multicast, out)
@@ -239,7 +242,7 @@ impl Gossip {
     pub(crate) fn trust<R>(
         &mut self,
         time: Time,
-        act: impl FnOnce(&mut Trust, &mut dyn ChannelContext) -> R,
+        act: impl FnOnce(&mut HostTrust, &mut dyn ChannelContext) -> R,
     ) -> R {
         self.with(time, trust::CHANNEL, |parts, out| {
             act(&mut parts.trust, out)
@@ -247,14 +250,17 @@ impl Gossip {
     }
 
     /// Returns the host keys, with what they may read of the other parts.
-    pub(crate) fn trust_with_surroundings(&mut self, time: Time) -> (&mut Trust, Surroundings<'_>) {
+    pub(crate) fn trust_with_surroundings(
+        &mut self,
+        time: Time,
+    ) -> (&mut HostTrust, TrustContext<'_>) {
         let networks = self.networks();
         let now = time.unix_s();
         let owners = self.owners();
         let mesh = &self.mesh;
         let policies = &self.parts.policy.channel().records;
 
-        let around = Surroundings {
+        let around = TrustContext {
             networks,
             now,
             mesh,
@@ -284,11 +290,11 @@ impl Gossip {
     }
 
     /// Returns network policy, with what it may read of the other parts.
-    pub(crate) fn policy(&mut self, time: Time) -> (&mut Policy, Context<'_>) {
-        let context = Context {
+    pub(crate) fn policy(&mut self, time: Time) -> (&mut Policy, PolicyContext<'_>) {
+        let context = PolicyContext {
             time,
             mesh: &self.mesh,
-            allocator: self.parts.addresses.as_ref().map(Addresses::allocator),
+            allocator: self.parts.addresses.as_ref().map(HostAllocator::allocator),
             names: self.parts.names.as_ref().map(NameTable::names),
         };
         (&mut self.parts.policy, context)
@@ -310,7 +316,11 @@ impl Gossip {
             });
         }
 
-        let allocator = self.parts.addresses.as_mut().map(Addresses::allocator_mut);
+        let allocator = self
+            .parts
+            .addresses
+            .as_mut()
+            .map(HostAllocator::allocator_mut);
         for (to, message) in allocator.map_or_else(Vec::new, Allocator::take_takeover_messages) {
             self.send_takeover(time, to, &message);
         }
@@ -342,7 +352,8 @@ impl Gossip {
         if let TakeoverMessage::Left { peer } = message {
             self.mesh.mark_left(&peer.to_string());
             self.names(time, |names, out| names.channel().mark_departed(out, *peer));
-            // With host keys, labels are not withdrawn on another host's word while their own host is there.
+            // With host keys, labels are not withdrawn on another host's word while their own host
+            // is there.
             if self.parts.trust.locked().is_none() {
                 self.parts.policy.forget_host(time, *peer);
             }

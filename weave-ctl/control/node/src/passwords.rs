@@ -1,25 +1,26 @@
-//! Password of the cluster, and its change without interrupting connections (see `weave_membership::passwords`).
+//! Password of the cluster, and its change without interrupting connections (see
+//! `weave_membership::passwords`).
 //!
 //! # States
-//! A host has *no password*, *one password*, or is *changing* it and accepts the previous one too, until the
-//! user finishes the change.
+//! A host has *no password*, *one password*, or is *changing* it and accepts the previous one too,
+//! until the user finishes the change.
 //!
 //! # Invariants
 //! - No change begins without a password, or while a neighbour runs Weave Net.
-//! - A change finishes only when it is complete, or by force, which disconnects the neighbours that lack the
-//!   new password.
+//! - A change finishes only when it is complete, or by force, which disconnects the neighbours that
+//!   lack the new password.
 
 use std::collections::BTreeMap;
 
 use weave_api_types::password::{PasswordChange, PasswordMatch};
 use weave_api_types::v1::cluster::PasswordFinished;
-use weave_membership::passwords::{Passwords, Proofs};
+use weave_membership::passwords::{PasswordProofs, Passwords};
 use weave_membership::roster::{PublicKey, SecretKey};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::Password;
 use weave_mesh::handshake::Dialect;
-use weave_mesh::handshake::Features;
-use weave_mesh::message::Proof;
+use weave_mesh::handshake::PeerFeatures;
+use weave_mesh::message::PasswordProof;
 
 use crate::RequestError;
 
@@ -27,11 +28,11 @@ use crate::RequestError;
 pub(crate) const REVOKED: &str = "its password is no longer accepted";
 
 /// Other end of an encrypted connection.
-struct Remote {
+struct KeyringPeer {
     /// `NAME(NICKNAME)`.
     label: String,
     is_weave_net: bool,
-    proofs: Proofs,
+    proofs: PasswordProofs,
     /// Whether it has been sent the proof of this host's key.
     knows_key: bool,
 }
@@ -40,7 +41,7 @@ struct Remote {
 pub(crate) struct Keyring {
     /// Accepted passwords, none of them empty; `None` without encryption.
     passwords: Option<Passwords>,
-    remotes: BTreeMap<ConnId, Remote>,
+    remotes: BTreeMap<ConnId, KeyringPeer>,
 }
 
 impl Keyring {
@@ -59,11 +60,11 @@ impl Keyring {
     pub(crate) fn admit(
         &mut self,
         conn: ConnId,
-        features: &Features,
-        proofs: Option<Proofs>,
+        features: &PeerFeatures,
+        proofs: Option<PasswordProofs>,
     ) -> bool {
         let Some(proofs) = proofs else { return true };
-        let remote = Remote {
+        let remote = KeyringPeer {
             label: format!("{}({})", features.name, features.nickname),
             is_weave_net: features.dialect() == Dialect::WeaveNet,
             proofs,
@@ -80,14 +81,14 @@ impl Keyring {
     }
 
     /// Handles a neighbour's proof of its current password.
-    pub(crate) fn receive(&mut self, conn: ConnId, proof: Proof) {
+    pub(crate) fn receive(&mut self, conn: ConnId, proof: PasswordProof) {
         self.remotes
             .entry(conn)
             .and_modify(|remote| remote.proofs.receive(proof));
     }
 
     /// Returns the proof of the current password for a neighbour, unless it has one already.
-    pub(crate) fn take_proof(&mut self, conn: ConnId) -> Option<Proof> {
+    pub(crate) fn take_proof(&mut self, conn: ConnId) -> Option<PasswordProof> {
         let remote = self
             .remotes
             .get_mut(&conn)
@@ -109,7 +110,7 @@ impl Keyring {
         self.remotes.get(&conn)?.proofs.proved_key(proof)
     }
 
-    fn compare(&self, remote: &Remote) -> PasswordMatch {
+    fn compare(&self, remote: &KeyringPeer) -> PasswordMatch {
         match &self.passwords {
             Some(passwords) if remote.proofs.remote_has(&passwords.current) => PasswordMatch::Same,
             Some(passwords)
@@ -160,8 +161,8 @@ impl Keyring {
         Ok(self.remotes.keys().copied().collect())
     }
 
-    /// Ends a change. Returns the outcome, and the connections to close: with `force`, those of neighbours
-    /// that still have another password.
+    /// Ends a change. Returns the outcome, and the connections to close: with `force`, those of
+    /// neighbours that still have another password.
     pub(crate) fn finish(
         &mut self,
         force: bool,
@@ -197,7 +198,8 @@ impl Keyring {
         (change.begun || !change.is_complete()).then_some(change)
     }
 
-    /// Returns the sorted labels of the neighbours whose password compares with this host's as `wanted`.
+    /// Returns the sorted labels of the neighbours whose password compares with this host's as
+    /// `wanted`.
     fn labels_with(&self, wanted: PasswordMatch) -> Vec<String> {
         let mut labels: Vec<String> = self
             .remotes
@@ -222,7 +224,7 @@ mod tests {
     #[test]
     fn connections_with_a_revoked_password_are_rejected() {
         let [old, new] = ["old", "new"].map(|text| text.parse::<Password>().unwrap());
-        let features = Features {
+        let features = PeerFeatures {
             name: PeerName::from_u64(2).unwrap(),
             nickname: String::new(),
             uid: 2,
@@ -236,7 +238,7 @@ mod tests {
             )]
             .into(),
         };
-        let proofs = || Some(Proofs::new(&SessionKey::new([7; 32]), true, &old));
+        let proofs = || Some(PasswordProofs::new(&SessionKey::new([7; 32]), true, &old));
         let mut keyring = Keyring::new(Some(Passwords {
             current: old.clone(),
             previous: None,

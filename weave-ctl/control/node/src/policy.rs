@@ -1,13 +1,14 @@
-//! Network policy: collects changes from all sources, has them enforced, and answers the requests that wait for that
-//! (control.md 6).
+//! Network policy: collects changes from all sources, has them enforced, and answers the requests
+//! that wait for that (control.md 6).
 //!
 //! # States
-//! Policy is *waiting for its sources* at first, and the kernel keeps the rules that it has. After that it is
-//! *idle*, or *enforcing* a revision until the result of that attempt arrives.
+//! Policy is *waiting for its sources* at first, and the kernel keeps the rules that it has. After
+//! that it is *idle*, or *enforcing* a revision until the result of that attempt arrives.
 //!
 //! # Invariants
 //! - At most one attempt is in progress; later changes go into the next one.
-//! - Other hosts get receipts only after the attempt that covers their records, together with its outcome.
+//! - Other hosts get receipts only after the attempt that covers their records, together with its
+//!   outcome.
 
 mod enforcement;
 mod events;
@@ -32,10 +33,10 @@ use weave_membership::roster::Credentials;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
 use weave_names::names::Names;
-use weave_policy::gossip::{PolicyChannel, Receipts};
-use weave_policy::kubernetes::Cluster;
-use weave_policy::records::{Endpoint, Records};
-use weave_policy::world::{Exemption, LocalPort, World};
+use weave_policy::gossip::{PolicyChannel, PolicyReceipts};
+use weave_policy::kubernetes::ClusterObjects;
+use weave_policy::records::{Endpoint, PolicyRecords};
+use weave_policy::world::{EgressExemption, LocalPort, World};
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
@@ -44,18 +45,20 @@ use weave_types::network::Networks;
 use weave_types::next_multiple;
 
 pub use events::{
-    Directory, Enforcement, Labelling, PolicyInput, PolicyOutput, PolicyRequest, PolicyView,
-    PortChange, Snapshot,
+    EnforcementResult, Labelling, PolicyDirectory, PolicyInput, PolicyOutput, PolicyRequest,
+    PolicySnapshot, PolicyView, PortChange,
 };
-use history::History;
-use members::Members;
-use ports::Ports;
-pub use ports::{FreeSources, PortInfo, Sender};
+use history::HolderHistory;
+use members::PolicyMembers;
+use ports::LabelledPorts;
+pub use ports::{FreeSources, PortInfo, SenderAddresses};
 use reuse::Quarantined;
-pub use secondary::{Interfaces, OtherInterfaces};
-use waiting::{Subject, Waiter};
+pub use secondary::{ContainerInterfaces, OtherInterfaces};
+use waiting::{EnforcementWaiter, WaitSubject};
 
-use crate::{InvalidValue, Output, Reply, RequestError, RequestId, Saved, Time, Updates};
+use crate::{
+    InvalidValue, NodeOutput, Reply, RequestError, RequestId, SavedNodeState, Time, Updates,
+};
 
 // Prefixes of keys in the store.
 const RECORD_PREFIX: &str = "policy:record:";
@@ -79,14 +82,15 @@ const IDLE_TICK: Duration = Duration::from_secs(5);
 const SWEEP: Duration = Duration::from_secs(3600);
 /// Maximum wait at the start for a neighbour's documents. Weave Net peers send none.
 const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum further wait of the first rules for the labels of running containers, which the rules would block.
+/// Maximum further wait of the first rules for the labels of running containers, which the rules
+/// would block.
 const LABELS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after a failure to enforce the policy.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// Receipts for an attempt that has ended.
 struct DueReceipts {
-    receipts: Receipts,
+    receipts: PolicyReceipts,
     is_enforced: bool,
 }
 
@@ -110,14 +114,14 @@ pub struct Config {
 }
 
 /// State of the other parts that network policy reads.
-pub(crate) struct Context<'a> {
+pub(crate) struct PolicyContext<'a> {
     pub(crate) time: Time,
     pub(crate) mesh: &'a Mesh,
     pub(crate) allocator: Option<&'a Allocator>,
     pub(crate) names: Option<&'a Names>,
 }
 
-impl Context<'_> {
+impl PolicyContext<'_> {
     /// Returns the peers that own address space.
     fn owners(&self) -> BTreeSet<PeerName> {
         let ring = self.allocator.map(Allocator::ring);
@@ -137,12 +141,12 @@ impl Context<'_> {
 
 /// Attempt to enforce one revision of the policy.
 #[derive(Default)]
-struct Attempt {
+struct EnforcementAttempt {
     revision: u64,
     at: Now,
     world: Arc<World>,
     quarantined: Quarantined,
-    result: Enforcement,
+    result: EnforcementResult,
 }
 
 /// State of network policy on one host.
@@ -150,38 +154,40 @@ pub(crate) struct Policy {
     own: PeerName,
     is_kubernetes: bool,
     channel: PolicyChannel,
-    ports: Ports,
-    cluster: Cluster,
-    members: Members,
+    ports: LabelledPorts,
+    cluster: ClusterObjects,
+    members: PolicyMembers,
     host_addresses: BTreeSet<IpAddr>,
-    exemptions: BTreeMap<IpAddr, Exemption>,
+    exemptions: BTreeMap<IpAddr, EgressExemption>,
     others: OtherInterfaces,
     /// Existing and ended ports, by interface index.
     recent: BTreeMap<u32, LocalPort>,
-    /// Additional source addresses of containers, with the revision for which they were found; `None` at the start.
+    /// Additional source addresses of containers, with the revision for which they were found;
+    /// `None` at the start.
     sources: Option<(u64, FreeSources)>,
     /// Policy directory; `None` until it has been read.
-    directory: Option<Directory>,
+    directory: Option<PolicyDirectory>,
     /// Number of the latest change.
     revision: u64,
     /// Latest attempt that has ended.
-    last: Attempt,
+    last: EnforcementAttempt,
     /// Attempt in progress, with the receipts that other hosts get after it.
-    enforcing: Option<(Attempt, Receipts)>,
+    enforcing: Option<(EnforcementAttempt, PolicyReceipts)>,
     /// Receipts to send, each with whether the rules are enforced.
     receipts: Vec<DueReceipts>,
     /// Time at which the wait for a neighbour's documents ends; `None` while the node starts.
     known_from: Option<Now>,
-    waiters: Vec<Waiter>,
-    history: History,
+    waiters: Vec<EnforcementWaiter>,
+    history: HolderHistory,
     /// Snapshot up to which the history knows the containers that have ended.
     earlier: Arc<World>,
-    /// Changes that are not queued for the disk yet. While no policy exists they wait for the next tick, so that saving
-    /// them does not slow down the attaching of containers.
+    /// Changes that are not queued for the disk yet. While no policy exists they wait for the next
+    /// tick, so that saving them does not slow down the attaching of containers.
     unsaved: Updates,
     /// Whether the kernel has rules whose documents are missing from the store.
     documents_lost: bool,
-    /// Whether this host has left the cluster. It then publishes no containers, also not to correct their withdrawal.
+    /// Whether this host has left the cluster. It then publishes no containers, also not to correct
+    /// their withdrawal.
     has_left: bool,
     /// Ports whose containers this host could not publish, by interface index.
     unpublished: BTreeSet<u32>,
@@ -196,15 +202,17 @@ impl Policy {
         time: Time,
         (own, uid): (PeerName, u64),
         config: Config,
-        saved: &Saved,
+        saved: &SavedNodeState,
     ) -> Result<Self, InvalidValue> {
         let lines = saved.prefixed::<String>(RECORD_PREFIX)?;
-        let mut records = Records::restore(own, time.unix_ms, lines.values().map(String::as_str));
+        let mut records =
+            PolicyRecords::restore(own, time.unix_ms, lines.values().map(String::as_str));
         records.run = uid;
         let objects = saved.prefixed::<Value>(OBJECT_PREFIX)?;
 
         let mut unsaved = Updates::new();
-        // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
+        // Kubernetes needs no such flag, because no rule is written before the API server has
+        // listed its objects.
         let documents_lost = config.inherited == Some(InheritedRules::Documents)
             && !config.is_kubernetes
             && (saved.values.contains_key(LOST_KEY)
@@ -214,26 +222,26 @@ impl Policy {
             documents_lost.then_some(Value::Bool(true)),
         );
 
-        let result = Enforcement {
+        let result = EnforcementResult {
             is_enabled: config.inherited.is_some(),
-            ..Enforcement::default()
+            ..EnforcementResult::default()
         };
         let objects = if config.is_kubernetes {
             objects
         } else {
             BTreeMap::new()
         };
-        let cluster = Cluster::restore(objects.values());
+        let cluster = ClusterObjects::restore(objects.values());
 
         Ok(Self {
-            history: History::restore(saved)?,
+            history: HolderHistory::restore(saved)?,
             earlier: reuse::saved_holders(&cluster, &records),
             own,
             is_kubernetes: config.is_kubernetes,
             channel: PolicyChannel::new(records),
-            ports: Ports::restore(saved.prefixed(PORT_PREFIX)?, config.is_kubernetes),
+            ports: LabelledPorts::restore(saved.prefixed(PORT_PREFIX)?, config.is_kubernetes),
             cluster,
-            members: Members::restore(saved, config.ipv6)?,
+            members: PolicyMembers::restore(saved, config.ipv6)?,
             host_addresses: BTreeSet::new(),
             exemptions: BTreeMap::new(),
             others: OtherInterfaces::default(),
@@ -241,9 +249,9 @@ impl Policy {
             sources: None,
             directory: None,
             revision: 1,
-            last: Attempt {
+            last: EnforcementAttempt {
                 result,
-                ..Attempt::default()
+                ..EnforcementAttempt::default()
             },
             enforcing: None,
             receipts: Vec::new(),
@@ -263,7 +271,7 @@ impl Policy {
         &mut self.channel
     }
 
-    pub(crate) fn ports(&self) -> &Ports {
+    pub(crate) fn ports(&self) -> &LabelledPorts {
         &self.ports
     }
 
@@ -276,7 +284,8 @@ impl Policy {
         self.revision += 1;
     }
 
-    /// Follows a change of the roster. Returns whether neighbours may have records that this host lacks now.
+    /// Follows a change of the roster. Returns whether neighbours may have records that this host
+    /// lacks now.
     pub(crate) fn set_credentials(&mut self, time: Time, credentials: Arc<Credentials>) -> bool {
         let is_incomplete = self.channel.records.set_credentials(credentials);
         if self.ports.is_scanned() {
@@ -306,7 +315,8 @@ impl Policy {
         self.members.unjoined = unjoined;
     }
 
-    /// Notes a change of the address ring, which decides what a quarantine denies, and whose labels count on unjoined networks.
+    /// Notes a change of the address ring, which decides what a quarantine denies, and whose labels
+    /// count on unjoined networks.
     pub(crate) fn ring_changed(&mut self) {
         self.revision +=
             u64::from(!self.channel.claims.is_empty() || self.members.unjoined.is_some());
@@ -345,7 +355,7 @@ impl Policy {
         next_multiple(self.last_tick, if is_waited_for { TICK } else { IDLE_TICK })
     }
 
-    pub(crate) fn handle(&mut self, context: &Context<'_>, input: PolicyInput) {
+    pub(crate) fn handle(&mut self, context: &PolicyContext<'_>, input: PolicyInput) {
         match input {
             PolicyInput::Ports(change) => self.ports.change(change),
             PolicyInput::OtherInterfaces(others) => {
@@ -391,7 +401,7 @@ impl Policy {
             }
             PolicyInput::Enforced(result) => {
                 if let Some((attempt, receipts)) = self.enforcing.take() {
-                    self.finish(Attempt { result, ..attempt }, receipts);
+                    self.finish(EnforcementAttempt { result, ..attempt }, receipts);
                 }
             }
             PolicyInput::KernelChanged => self.revision += 1,
@@ -401,13 +411,13 @@ impl Policy {
     /// Executes a request. Returns `None` if [`Self::flush`] answers it later.
     pub(crate) fn request(
         &mut self,
-        context: &Context<'_>,
+        context: &PolicyContext<'_>,
         id: RequestId,
         request: PolicyRequest,
     ) -> Result<Option<Reply>, RequestError> {
         let records = &mut self.channel.records;
         let unix_ms = context.time.unix_ms;
-        let mut subject = Subject::Changes;
+        let mut subject = WaitSubject::Changes;
 
         match request {
             PolicyRequest::View => return Ok(Some(Box::new(self.view(context)).into())),
@@ -452,25 +462,30 @@ impl Policy {
             PolicyRequest::Admit(ifindex, labelling) => {
                 self.label(context, ifindex, labelling);
                 self.find_pods(context);
-                subject = Subject::Port(ifindex);
+                subject = WaitSubject::Port(ifindex);
             }
-            PolicyRequest::AdmitSecondary(ifindex) => subject = Subject::SecondaryPorts(ifindex),
+            PolicyRequest::AdmitSecondary(ifindex) => {
+                subject = WaitSubject::SecondaryPorts(ifindex)
+            }
             PolicyRequest::TakeForHost(_) if !self.has_policies() => {
                 return Ok(Some(Reply::Warnings(Vec::new())));
             }
-            PolicyRequest::TakeForHost(addresses) => subject = Subject::HostAddresses(addresses),
+            PolicyRequest::TakeForHost(addresses) => {
+                subject = WaitSubject::HostAddresses(addresses)
+            }
         }
 
         self.answer_when_enforced(context, id, subject);
         Ok(None)
     }
 
-    /// Passes the changes since the last call on to the kernel, and answers requests. Returns the values to save.
+    /// Passes the changes since the last call on to the kernel, and answers requests. Returns the
+    /// values to save.
     pub(crate) fn flush(
         &mut self,
-        context: &Context<'_>,
+        context: &PolicyContext<'_>,
         is_started: bool,
-        out: &mut Vec<Output>,
+        out: &mut Vec<NodeOutput>,
     ) -> Updates {
         let is_tick = self.next_deadline() <= context.time.now;
         if is_tick {
@@ -491,7 +506,8 @@ impl Policy {
             self.documents_found();
         }
 
-        // The free sources also depend on DNS names, whose changes start no revision, so they are recomputed with each tick too.
+        // The free sources also depend on DNS names, whose changes start no revision, so they are
+        // recomputed with each tick too.
         let are_sources_stale = self
             .sources
             .as_ref()
@@ -501,7 +517,7 @@ impl Policy {
         }
 
         if self.ports.take_first_scan() && self.last.result.is_enabled {
-            out.push(Output::Policy(PolicyOutput::Adopt(Box::new(
+            out.push(NodeOutput::Policy(PolicyOutput::Adopt(Box::new(
                 self.world(context),
             ))));
         }
@@ -529,13 +545,13 @@ impl Policy {
     }
 
     /// Tells the kernel which additional source addresses containers may use, if that has changed.
-    fn update_sources(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
+    fn update_sources(&mut self, context: &PolicyContext<'_>, out: &mut Vec<NodeOutput>) {
         let free = self.ports.free_sources(|| self.given_elsewhere(context));
         let known = self.sources.take().map(|(_, known)| known);
         if known.as_ref() != Some(&free) {
             // The filters of network policy check the source addresses too.
             self.revision += u64::from(known.is_some());
-            out.push(Output::Policy(PolicyOutput::Sources(free.clone())));
+            out.push(NodeOutput::Policy(PolicyOutput::Sources(free.clone())));
         }
         self.sources = Some((self.revision, free));
     }
@@ -546,7 +562,7 @@ impl Policy {
         std::mem::take(&mut self.unsaved)
     }
 
-    fn tick(&mut self, context: &Context<'_>) {
+    fn tick(&mut self, context: &PolicyContext<'_>) {
         let Time { now, unix_ms, .. } = context.time;
         self.last_tick = now;
 
@@ -586,10 +602,12 @@ impl Policy {
         }
     }
 
-    /// Takes the changes of ports, records and Kubernetes objects, and starts a new revision if there are any.
+    /// Takes the changes of ports, records and Kubernetes objects, and starts a new revision if
+    /// there are any.
     fn collect_changes(&mut self, time: Time) {
         let ports = self.ports.take_changes();
-        // Other hosts may send records in this host's name: forged ones, or those of an earlier run.
+        // Other hosts may send records in this host's name: forged ones, or those of an earlier
+        // run.
         let is_contradicted = self.channel.take_contradicted();
         if !ports.is_empty() || is_contradicted {
             self.publish_containers(time);

@@ -1,7 +1,8 @@
 //! The node's part of the report. The daemon adds what only the kernel and its other parts know.
 //!
-//! `Sources` borrows the parts of the node and converts their state to the types of the API. The resulting `NodeReport` also has
-//! the keys with which the daemon looks up the state of the data path.
+//! `ReportSources` borrows the parts of the node and converts their state to the types of the API.
+//! The resulting `NodeReport` also has the keys with which the daemon looks up the state of the
+//! data path.
 
 mod paths;
 pub(crate) mod refused;
@@ -15,19 +16,19 @@ use serde_json::{Value, json};
 use weave_api_types::network::{AffectedHost, NamedNetwork, NetworkState};
 use weave_api_types::v1::restore::RestoreProgress;
 use weave_api_types::{
-    Attempt, Connection, FastDatapath, OverlayInUse, Process, Remote, Report, Router, State,
-    Transport,
+    Connection, ConnectionAttempt, FastDatapath, OverlayInUse, ProcessStatus, RemotePeerStatus,
+    Report, Router, State, Transport,
 };
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
 use weave_mesh::core::Mesh;
-use weave_mesh::events::Sent;
+use weave_mesh::events::MessageCount;
 use weave_mesh::gossip::TOPOLOGY;
 use weave_mesh::handshake::{CLASSIC, KEYS};
-use weave_mesh::status::{ConnectionStatus, Retry};
+use weave_mesh::status::{ConnectionStatus, NextRetry};
 use weave_mesh::summary::ConnectionSummary;
-use weave_names::authority::Authority;
-use weave_names::entry::Id;
+use weave_names::authority::NameAuthority;
+use weave_names::entry::DnsEntryId;
 use weave_paths::forwarding::Overlay;
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::{FASTDP, PathStatus, Paths};
@@ -36,17 +37,18 @@ use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 use weave_types::network::Networks;
 
-use crate::parts::Gossip;
+use crate::parts::NodeGossip;
 use crate::passwords::Keyring;
 use crate::{Config, PeerIdentity, Time};
 
 /// Level of detail of a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Detail {
+pub enum ReportDetail {
     /// Complete report.
     All,
-    /// Data for the metrics only. Leaves out the large parts: connections of other peers, routes, MAC addresses and
-    /// names. These grow with the square of the number of peers, or with the number of containers in the cluster.
+    /// Data for the metrics only. Leaves out the large parts: connections of other peers, routes,
+    /// MAC addresses and names. These grow with the square of the number of peers, or with the
+    /// number of containers in the cluster.
     Metrics,
 }
 
@@ -54,14 +56,14 @@ pub enum Detail {
 #[derive(Debug, Clone)]
 pub struct NodeReport {
     pub report: Report,
-    pub detail: Detail,
+    pub detail: ReportDetail,
     /// Path of each entry of the report's connections, if it has one.
     pub paths: Vec<Option<ReportedPath>>,
     /// Peers by short ID.
     pub short_ids: BTreeMap<u32, PeerName>,
     /// Names of this host's containers, by the interface index of their port.
     pub ports: BTreeMap<u32, String>,
-    /// Names of the containers of all hosts, by address; empty for [`Detail::Metrics`].
+    /// Names of the containers of all hosts, by address; empty for [`ReportDetail::Metrics`].
     pub holders: BTreeMap<IpAddr, String>,
 }
 
@@ -74,7 +76,7 @@ pub struct ReportedPath {
 }
 
 /// Parts of the node besides those that gossip.
-pub(crate) struct Sources<'a> {
+pub(crate) struct ReportSources<'a> {
     pub(crate) time: Time,
     /// Rest of the lease of an ephemeral host.
     pub(crate) lease_left: Duration,
@@ -84,13 +86,13 @@ pub(crate) struct Sources<'a> {
     pub(crate) paths: &'a Paths,
     pub(crate) keyring: &'a Keyring,
     /// `None` without host keys.
-    pub(crate) authority: Option<Authority>,
+    pub(crate) authority: Option<NameAuthority>,
     /// Reason why nothing can be saved.
     pub(crate) unsaved: Option<&'a str>,
 }
 
-impl Sources<'_> {
-    pub(crate) fn report(&self, gossip: &mut Gossip, detail: Detail) -> NodeReport {
+impl ReportSources<'_> {
+    pub(crate) fn report(&self, gossip: &mut NodeGossip, detail: ReportDetail) -> NodeReport {
         let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
         let ipam = gossip.addresses(self.time, |addresses, out| {
             addresses.allocator().report(out)
@@ -100,13 +102,13 @@ impl Sources<'_> {
         let mut cluster = trust.report(&around, self.lease_left);
         let ours = trust.credentials().cloned();
         if let Some(cluster) = cluster.as_mut()
-            && detail == Detail::All
+            && detail == ReportDetail::All
             && let Some(authority) = &self.authority
         {
-            cluster.refused = refused::Refusals::of_this_host(&gossip.parts, authority);
+            cluster.refused = refused::RefusalCollector::of_this_host(&gossip.parts, authority);
         }
 
-        let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
+        let trees = (detail == ReportDetail::All).then(|| gossip.mesh.broadcast_routes());
         let trees = trees.unwrap_or_default().into_iter();
         let broadcast_routes = trees.map(|(source, tree)| weave_api_types::BroadcastRoute {
             source: source.to_string(),
@@ -152,13 +154,13 @@ impl Sources<'_> {
             gossip: Some(traffic(gossip)),
             fast_datapath: Some(FastDatapath {
                 is_disabled: self.config.paths.no_fastdp == Some(Fallback::Disabled),
-                mtu: weave_api_types::Overlay {
+                mtu: weave_api_types::OverlayMtu {
                     bytes: mtu.bytes(),
                     reason: mtu.reason().to_owned(),
                 },
                 ..FastDatapath::default()
             }),
-            process: Some(Process {
+            process: Some(ProcessStatus {
                 unsaved: self.unsaved.map(str::to_owned),
                 connection_limit: self.config.conn_limit as u64,
                 is_data_lost,
@@ -167,7 +169,7 @@ impl Sources<'_> {
                     .then(|| weave_api_types::waiting::DATA_LOST.to_owned())
                     .into_iter()
                     .collect(),
-                ..Process::default()
+                ..ProcessStatus::default()
             }),
             ..Report::default()
         };
@@ -175,7 +177,7 @@ impl Sources<'_> {
         let short_ids = mesh
             .peers()
             .filter_map(|peer| Some((mesh.short_id_of(peer.name)?.get().into(), peer.name)));
-        let holders = (detail == Detail::All)
+        let holders = (detail == ReportDetail::All)
             .then(|| gossip.parts.policy.container_names())
             .into_iter()
             .flatten()
@@ -191,8 +193,8 @@ impl Sources<'_> {
         }
     }
 
-    fn router(&self, mesh: &Mesh, detail: Detail) -> Router {
-        let all = detail == Detail::All;
+    fn router(&self, mesh: &Mesh, detail: ReportDetail) -> Router {
+        let all = detail == ReportDetail::All;
         let now = self.time.now;
 
         let peers = mesh.peers().map(|peer| weave_api_types::Peer {
@@ -217,7 +219,7 @@ impl Sources<'_> {
 
         let collisions = mesh
             .collisions(now)
-            .map(|collision| weave_api_types::Collision {
+            .map(|collision| weave_api_types::PeerNameCollision {
                 name: self.identity.name.to_string(),
                 nick_name: collision.nickname.clone(),
                 address: collision.address.map(|a| a.to_string()).unwrap_or_default(),
@@ -260,13 +262,13 @@ impl Sources<'_> {
 
     fn connection(
         &self,
-        gossip: &Gossip,
+        gossip: &NodeGossip,
         status: ConnectionStatus,
     ) -> (Connection, Option<ReportedPath>) {
         let peer = status.remote.as_ref().map(|(name, _)| *name);
         let path = peer.and_then(|peer| self.paths.status(self.time.now, peer));
         let wait = match status.retry {
-            Some(Retry::In(wait)) => Some(wait),
+            Some(NextRetry::In(wait)) => Some(wait),
             _ => None,
         };
         let error = status
@@ -296,7 +298,7 @@ impl Sources<'_> {
             info,
             attrs: None,
             remote: None,
-            attempt: status.error.map(|error| Attempt {
+            attempt: status.error.map(|error| ConnectionAttempt {
                 error: error.to_string(),
                 code: error.kind,
                 peer: gossip
@@ -312,7 +314,8 @@ impl Sources<'_> {
             return (connection, None);
         };
 
-        // Weave Net closes a connection after an address allocation conflict, so users look for the conflict here.
+        // Weave Net closes a connection after an address allocation conflict, so users look for the
+        // conflict here.
         let conflict = gossip
             .allocator()
             .and_then(|allocator| allocator.conflicts().find(|conflict| conflict.peer == name));
@@ -372,8 +375,8 @@ impl Sources<'_> {
         (connection, Some(ReportedPath { conn, fast_path }))
     }
 
-    fn remote(&self, name: PeerName, nick_name: String, path: PathStatus) -> Remote {
-        Remote {
+    fn remote(&self, name: PeerName, nick_name: String, path: PathStatus) -> RemotePeerStatus {
+        RemotePeerStatus {
             name: name.to_string(),
             nick_name,
             implementation: path.implementation,
@@ -390,18 +393,18 @@ impl Sources<'_> {
             needs_daemon: path.needs_daemon,
             fallback: path.fallback,
             failure: path.failure,
-            ..Remote::default()
+            ..RemotePeerStatus::default()
         }
     }
 
-    fn dns(&self, gossip: &Gossip, detail: Detail) -> Option<weave_api_types::Dns> {
+    fn dns(&self, gossip: &NodeGossip, detail: ReportDetail) -> Option<weave_api_types::Dns> {
         let names = gossip.parts.names.as_ref()?.names();
         let mut dns = weave_api_types::Dns {
             domain: names.domain().to_owned(),
             ..weave_api_types::Dns::default()
         };
 
-        if detail == Detail::Metrics {
+        if detail == ReportDetail::Metrics {
             let own_live = names
                 .names()
                 .filter(|(id, state)| id.origin() == self.identity.name && state.tombstone == 0);
@@ -410,7 +413,8 @@ impl Sources<'_> {
         }
 
         let containers = gossip.parts.policy.container_names();
-        // This host doesn't answer with names on networks that it has not joined, but `compose setup` must see where services run before it joins their networks.
+        // This host doesn't answer with names on networks that it has not joined, but `compose
+        // setup` must see where services run before it joins their networks.
         let networks = gossip.networks();
 
         for (id, state) in names.names_including(|id| self.is_on_unjoined_network(&networks, id)) {
@@ -432,8 +436,9 @@ impl Sources<'_> {
         Some(dns)
     }
 
-    /// Returns whether an entry is on a network that its origin uses and this host has not joined, and is within the origin's scope.
-    fn is_on_unjoined_network(&self, networks: &Networks, id: &Id) -> bool {
+    /// Returns whether an entry is on a network that its origin uses and this host has not joined,
+    /// and is within the origin's scope.
+    fn is_on_unjoined_network(&self, networks: &Networks, id: &DnsEntryId) -> bool {
         let entry = id
             .tags()
             .network
@@ -468,7 +473,8 @@ fn peer_connection(mesh: &Mesh, link: &ConnectionSummary) -> weave_api_types::Pe
     }
 }
 
-/// Leaves one entry for a name whose tags have changed, as they do while its container stops. The report doesn't show tags.
+/// Leaves one entry for a name whose tags have changed, as they do while its container stops. The
+/// report doesn't show tags.
 fn drop_redundant_tombstones(entries: &mut Vec<weave_api_types::DnsEntry>) {
     let mut shown: BTreeSet<_> = entries
         .iter()
@@ -488,21 +494,21 @@ fn dns_entry_key(entry: &weave_api_types::DnsEntry) -> [String; 4] {
     .map(String::clone)
 }
 
-fn volume(sent: Sent) -> weave_api_types::Volume {
-    weave_api_types::Volume {
+fn volume(sent: MessageCount) -> weave_api_types::MessageVolume {
+    weave_api_types::MessageVolume {
         messages: sent.messages,
         bytes: sent.bytes,
     }
 }
 
 /// Returns the counters of gossip.
-fn traffic(gossip: &Gossip) -> weave_api_types::Gossip {
+fn traffic(gossip: &NodeGossip) -> weave_api_types::Gossip {
     let refused = gossip.mesh.counters();
     let channels = gossip.mesh.gossip_traffic().map(|(name, traffic)| {
         let sent = traffic
             .sent()
             .map(|(kind, sent)| (kind.to_owned(), volume(sent)));
-        let channel = weave_api_types::Channel {
+        let channel = weave_api_types::GossipChannelStats {
             sent: sent.into(),
             received: volume(traffic.received),
             skipped: match (name, gossip.allocator()) {
@@ -520,7 +526,7 @@ fn traffic(gossip: &Gossip) -> weave_api_types::Gossip {
     }
 }
 
-fn networks(gossip: &Gossip) -> Vec<NamedNetwork> {
+fn networks(gossip: &NodeGossip) -> Vec<NamedNetwork> {
     let names = LazyCell::new(|| gossip.parts.policy.container_names());
 
     let mut networks = Vec::new();

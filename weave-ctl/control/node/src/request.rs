@@ -9,29 +9,31 @@ use weave_api_types::v1::cluster::{
     Recovered, Revoked,
 };
 use weave_api_types::v1::{self, ErrorCode};
-use weave_ipam::adopt::Adopted;
+use weave_ipam::adopt::AdoptionOutcome;
 pub use weave_ipam::operations::RequestId;
-use weave_ipam::operations::{ClaimOptions, IpamError, Preference};
+use weave_ipam::operations::{AddressPreference, ClaimOptions, IpamError};
 use weave_membership::nodes::{NodeIdentity, NodeList};
 use weave_mesh::crypto::Password;
 use weave_mesh::targets::ResolvedPeer;
-use weave_names::entry::{Id, NameScope, State};
-use weave_names::names::Filter;
+use weave_names::entry::{DnsEntryId, DnsEntryState, NameScope};
+use weave_names::names::NameFilter;
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
 use weave_types::network::Network;
 
 use crate::policy::{PolicyRequest, PolicyView};
-use crate::{Detail, NodeReport, TrustRequest};
+use crate::{NodeReport, ReportDetail, TrustRequest};
 
-/// Request to a node. The answer is [`Reply::Done`] unless another is named, and follows once its changes are saved.
-pub enum Request {
-    /// Allocates an address, in the default subnet for `None`: [`Reply::Address`]. The addresses of a container are
-    /// released when it ends. With `early` the answer does not wait for the disk; [`Request::Confirm`] does.
+/// Request to a node. The answer is [`Reply::Done`] unless another is named, and follows once its
+/// changes are saved.
+pub enum NodeRequest {
+    /// Allocates an address, in the default subnet for `None`: [`Reply::Address`]. The addresses of
+    /// a container are released when it ends. With `early` the answer does not wait for the disk;
+    /// [`Request::Confirm`] does.
     Allocate {
         owner: String,
         subnet: Option<Cidr>,
-        preference: Preference,
+        preference: AddressPreference,
         is_container: bool,
         early: bool,
     },
@@ -51,8 +53,8 @@ pub enum Request {
         owner: String,
         subnet: Option<Cidr>,
     },
-    /// Returns the addresses of an owner in all subnets, also unsaved ones; none without address allocation:
-    /// [`Reply::Addresses`].
+    /// Returns the addresses of an owner in all subnets, also unsaved ones; none without address
+    /// allocation: [`Reply::Addresses`].
     AddressesOf(String),
     /// Returns all owners: [`Reply::Owners`].
     Owners,
@@ -66,9 +68,11 @@ pub enum Request {
         owner: String,
         addr: Option<Address>,
     },
-    /// Takes an address for no owner, if it is free in this host's space and its subnet has plenty: [`Reply::Flag`].
+    /// Takes an address for no owner, if it is free in this host's space and its subnet has plenty:
+    /// [`Reply::Flag`].
     TakeFree(Cidr),
-    /// Keeps an address from other containers for a time after its release, unless no other one is free.
+    /// Keeps an address from other containers for a time after its release, unless no other one is
+    /// free.
     Spare(Address, Duration),
     /// Waits until the address ring exists.
     Prime,
@@ -76,7 +80,8 @@ pub enum Request {
     Adopt(Option<String>),
     /// Gives all address space to another peer.
     Depart,
-    /// Gives up the lease of an ephemeral host, which must have stopped using its addresses. Its lessor then removes it.
+    /// Gives up the lease of an ephemeral host, which must have stopped using its addresses. Its
+    /// lessor then removes it.
     Leave,
     /// Ends the hold on a restored host. `force`: although hosts have not answered.
     ConfirmRestore {
@@ -87,20 +92,22 @@ pub enum Request {
         peer: String,
         force: bool,
     },
-    /// Request about a named network: [`Reply::Network`] for a hold. The answer does not wait for the disk;
-    /// [`Request::Flush`] does.
-    Network(weave_networks::Request),
+    /// Request about a named network: [`Reply::Network`] for a hold. The answer does not wait for
+    /// the disk; [`Request::Flush`] does.
+    Network(weave_networks::NetworkRequest),
     /// Adds peers to dial.
-    Connect(Targets),
+    Connect(PeersToDial),
     /// Stops dialling peers, given as the user wrote them.
     Forget(Vec<String>),
     /// Starts a change of the password: [`Reply::PasswordProgress`].
     ChangePassword(Password),
-    /// Stops accepting the previous password: [`Reply::PasswordFinished`]. `force`: also if neighbours still use it.
+    /// Stops accepting the previous password: [`Reply::PasswordFinished`]. `force`: also if
+    /// neighbours still use it.
     FinishPassword {
         force: bool,
     },
-    /// Replaces the peers of a Kubernetes cluster, and returns what this node has to publish: [`Reply::NodeIdentity`].
+    /// Replaces the peers of a Kubernetes cluster, and returns what this node has to publish:
+    /// [`Reply::NodeIdentity`].
     SetNodes(NodeList),
     /// Command about host keys.
     Trust(TrustRequest),
@@ -115,11 +122,12 @@ pub enum Request {
         name: String,
         unless_removed: bool,
     },
-    RemoveNames(Filter),
+    RemoveNames(NameFilter),
     /// Returns the DNS names of all hosts: [`Reply::Names`].
     Names,
     Policy(PolicyRequest),
-    /// Saves a value of another part of the daemon together with the node's own; `None` removes the key.
+    /// Saves a value of another part of the daemon together with the node's own; `None` removes the
+    /// key.
     Save {
         key: String,
         value: Option<Value>,
@@ -131,11 +139,12 @@ pub enum Request {
     /// Waits until the start is complete.
     Started,
     /// Returns [`Reply::Report`].
-    Report(Detail),
+    Report(ReportDetail),
 }
 
-impl Request {
-    /// Returns whether the answer depends on the peers and the attached containers, which a starting node lacks.
+impl NodeRequest {
+    /// Returns whether the answer depends on the peers and the attached containers, which a
+    /// starting node lacks.
     pub(crate) fn waits_for_start(&self) -> bool {
         match self {
             Self::Policy(request) => request.waits_for_start(),
@@ -152,7 +161,7 @@ impl Request {
 
 /// Peers to dial.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Targets {
+pub struct PeersToDial {
     /// Peers that were given as addresses.
     pub known: Vec<ResolvedPeer>,
     /// Peers whose host names have to be looked up.
@@ -161,7 +170,7 @@ pub struct Targets {
     pub replace: bool,
 }
 
-impl Targets {
+impl PeersToDial {
     /// Returns the peers as the user wrote them.
     pub fn texts(&self) -> impl Iterator<Item = &String> {
         self.known.iter().map(|peer| &peer.text).chain(&self.names)
@@ -258,7 +267,7 @@ replies! {
     Addresses(Vec<Cidr>),
     /// Owners with their addresses.
     Owners(Vec<(String, Vec<Cidr>)>),
-    Adopted(Adopted),
+    Adopted(AdoptionOutcome),
     /// Number of addresses that were taken over; `None` without address allocation.
     Removed(Option<u32>),
     Network(Network),
@@ -273,7 +282,7 @@ replies! {
     NodeIdentity(NodeIdentity),
     Locked(Locked),
     Recovered(Recovered),
-    Names(Vec<(Id, State)>),
+    Names(Vec<(DnsEntryId, DnsEntryState)>),
     /// Warnings for the user.
     Warnings(Vec<String>),
     Policy(Box<PolicyView>),

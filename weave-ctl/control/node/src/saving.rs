@@ -1,13 +1,14 @@
-//! Order of saving. Nothing that depends on a change of the allocator leaves the node before that change is on disk;
-//! everything else neither waits for the disk nor needs it.
+//! Order of saving. Nothing that depends on a change of the allocator leaves the node before that
+//! change is on disk; everything else neither waits for the disk nor needs it.
 //!
 //! # States
-//! The disk is *working* or *failing*. While it fails, the failed writes are retried at intervals, and
-//! requests that need the disk are refused.
+//! The disk is *working* or *failing*. While it fails, the failed writes are retried at intervals,
+//! and requests that need the disk are refused.
 //!
 //! # Invariants
 //! - Saves end in the order in which they started.
-//! - At most one save holds back output; further changes of the allocator wait and are saved together.
+//! - At most one save holds back output; further changes of the allocator wait and are saved
+//!   together.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,16 +16,16 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use weave_ipam::persist::{Changes, Persisted};
+use weave_ipam::persist::{IpamChanges, PersistedIpam};
 use weave_membership::passwords::Passwords;
 use weave_membership::roster::Credentials;
 use weave_mesh::ConnId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use crate::node::Waiting;
+use crate::node::CredentialsWaiter;
 use crate::request::Answer;
-use crate::{PeerIdentity, Reply, RequestError, RequestId, Targets};
+use crate::{PeerIdentity, PeersToDial, Reply, RequestError, RequestId};
 
 /// Key of the addresses of other peers.
 pub const KNOWN_PEERS_KEY: &str = "remembered-peers";
@@ -41,10 +42,12 @@ pub type Updates = BTreeMap<String, Option<Value>>;
 /// One atomic write.
 #[derive(Debug, Clone)]
 pub enum Save {
-    /// Changes of the allocator on which clients and other peers will rely. After a failure none of them is saved.
-    Addresses(Changes),
-    /// Changes of the allocator that came from other peers while the disk failed. They are saved when it works again.
-    LearntAddresses(Changes),
+    /// Changes of the allocator on which clients and other peers will rely. After a failure none of
+    /// them is saved.
+    Addresses(IpamChanges),
+    /// Changes of the allocator that came from other peers while the disk failed. They are saved
+    /// when it works again.
+    LearntAddresses(IpamChanges),
     /// Names, policies and other values. After a failure they are saved when the disk works again.
     Updates(Updates),
     /// Peers to dial, as the user wrote them. After a failure the earlier ones stay.
@@ -63,15 +66,15 @@ pub struct SaveFailure {
     /// Error message, including the remedy.
     pub why: String,
     /// State of the allocator on the disk, after [`Save::Addresses`].
-    pub addresses: Option<Persisted>,
+    pub addresses: Option<PersistedIpam>,
 }
 
 /// State that an earlier node has saved.
 #[derive(Debug, Clone)]
-pub struct Saved {
+pub struct SavedNodeState {
     pub identity: PeerIdentity,
     /// Result of all [`Save::Addresses`].
-    pub addresses: Option<Persisted>,
+    pub addresses: Option<PersistedIpam>,
     /// Result of all [`Save::Updates`].
     pub values: BTreeMap<String, Value>,
 }
@@ -84,7 +87,7 @@ pub struct InvalidValue {
     error: serde_json::Error,
 }
 
-impl Saved {
+impl SavedNodeState {
     /// Returns the values of all keys with the prefix, by the rest of the key.
     pub(crate) fn prefixed<T: DeserializeOwned>(
         &self,
@@ -106,21 +109,21 @@ impl Saved {
 
 /// Answers and messages that depend on unsaved changes of the allocator.
 #[derive(Default)]
-pub(crate) struct Held {
+pub(crate) struct HeldOutput {
     pub(crate) answers: Vec<Answer>,
     pub(crate) messages: Vec<(ConnId, Vec<u8>)>,
 }
 
 /// Change of the peers to dial.
 pub(crate) enum TargetChange {
-    Connect(Targets),
+    Connect(PeersToDial),
     Forget(Vec<String>),
 }
 
 /// Action at the end of a save.
-pub(crate) enum Then {
+pub(crate) enum AfterSaveAction {
     /// Releases the output, or rolls the allocator back.
-    Release(Held),
+    Release(HeldOutput),
     /// Answers requests that have waited for updates.
     Updated(Vec<RequestId>),
     /// Answers requests that have waited for another attempt.
@@ -130,7 +133,7 @@ pub(crate) enum Then {
     /// Answers a request about the password.
     Tell(RequestId, Reply),
     /// Answers those who wait for a change of the credentials.
-    Credentials(Vec<Waiting>),
+    Credentials(Vec<CredentialsWaiter>),
     /// Notes whether [`Save::Membership`] has to be repeated.
     Member,
     Nothing,
@@ -138,11 +141,11 @@ pub(crate) enum Then {
 
 /// Saves in progress, and the state of the disk.
 #[derive(Default)]
-pub(crate) struct Saving {
+pub(crate) struct SaveQueue {
     /// Saves that the node has not output yet.
     new: Vec<Save>,
     /// Action at the end of each save in progress, oldest first.
-    started: VecDeque<Then>,
+    started: VecDeque<AfterSaveAction>,
     /// Updates for the next [`Save::Updates`], and the requests that wait for it.
     updates: (Updates, Vec<RequestId>),
     /// Changes of targets that wait for an earlier one, from whose result they start.
@@ -155,28 +158,29 @@ pub(crate) struct Saving {
     is_failure_logged: bool,
 }
 
-impl Saving {
-    pub(crate) fn start(&mut self, save: Save, then: Then) {
+impl SaveQueue {
+    pub(crate) fn start(&mut self, save: Save, then: AfterSaveAction) {
         self.new.push(save);
         self.started.push_back(then);
     }
 
     /// Returns the action for the oldest save, which has ended.
-    pub(crate) fn finish(&mut self) -> Then {
-        self.started.pop_front().unwrap_or(Then::Nothing)
+    pub(crate) fn finish(&mut self) -> AfterSaveAction {
+        self.started.pop_front().unwrap_or(AfterSaveAction::Nothing)
     }
 
-    /// Returns whether changes of the allocator are being saved. Further ones wait, and are saved together.
+    /// Returns whether changes of the allocator are being saved. Further ones wait, and are saved
+    /// together.
     pub(crate) fn holds_output(&self) -> bool {
         self.started
             .iter()
-            .any(|then| matches!(then, Then::Release(_)))
+            .any(|then| matches!(then, AfterSaveAction::Release(_)))
     }
 
     pub(crate) fn saves_credentials(&self) -> bool {
         self.started
             .iter()
-            .any(|then| matches!(then, Then::Credentials(_)))
+            .any(|then| matches!(then, AfterSaveAction::Credentials(_)))
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -197,11 +201,15 @@ impl Saving {
         self.retargets.push_back((request, change));
     }
 
-    /// Starts another attempt to save, unless one is in progress. `request` is answered with its result.
+    /// Starts another attempt to save, unless one is in progress. `request` is answered with its
+    /// result.
     pub(crate) fn retry(&mut self, request: Option<RequestId>) {
         match self.started.back_mut() {
-            Some(Then::Retried(waiting)) => waiting.extend(request),
-            _ => self.start(Save::Retry, Then::Retried(request.into_iter().collect())),
+            Some(AfterSaveAction::Retried(waiting)) => waiting.extend(request),
+            _ => self.start(
+                Save::Retry,
+                AfterSaveAction::Retried(request.into_iter().collect()),
+            ),
         }
     }
 
@@ -256,16 +264,16 @@ impl Saving {
         let is_updating = self
             .started
             .iter()
-            .any(|then| matches!(then, Then::Updated(_)));
+            .any(|then| matches!(then, AfterSaveAction::Updated(_)));
         if has_updates && !is_updating {
             let (updates, waiting) = std::mem::take(&mut self.updates);
-            self.start(Save::Updates(updates), Then::Updated(waiting));
+            self.start(Save::Updates(updates), AfterSaveAction::Updated(waiting));
         }
 
         let is_retargeting = self
             .started
             .iter()
-            .any(|then| matches!(then, Then::Retarget(..)));
+            .any(|then| matches!(then, AfterSaveAction::Retarget(..)));
         if !is_retargeting && let Some((request, change)) = self.retargets.pop_front() {
             let targets = targets.map(str::to_owned);
             let targets = match &change {
@@ -276,7 +284,10 @@ impl Saving {
                     kept.chain(new.texts().cloned()).collect()
                 }
             };
-            self.start(Save::Targets(targets), Then::Retarget(request, change));
+            self.start(
+                Save::Targets(targets),
+                AfterSaveAction::Retarget(request, change),
+            );
         }
 
         std::mem::take(&mut self.new)

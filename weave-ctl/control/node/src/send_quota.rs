@@ -1,6 +1,7 @@
-//! Memory quota for outgoing gossip to unproven peers: those to which no overlay carries frames yet. Each new
-//! connection receives the whole topology, so a large number of connections that do not read could exhaust memory.
-//! When the quota is used up, further messages wait, and connections that have stopped reading are closed.
+//! Memory quota for outgoing gossip to unproven peers: those to which no overlay carries frames
+//! yet. Each new connection receives the whole topology, so a large number of connections that do
+//! not read could exhaust memory. When the quota is used up, further messages wait, and connections
+//! that have stopped reading are closed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -8,8 +9,8 @@ use std::time::Duration;
 use weave_mesh::ConnId;
 use weave_types::Now;
 
-/// Limit for the total size of unsent messages to unproven peers, in bytes. A message is accepted as long as the total
-/// is below the limit, so the last one may exceed it.
+/// Limit for the total size of unsent messages to unproven peers, in bytes. A message is accepted
+/// as long as the total is below the limit, so the last one may exceed it.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum time for one message to be sent while other connections wait.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,20 +18,20 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unsent messages to unproven peers, by connection.
 #[derive(Debug, Default)]
 pub(crate) struct SendQuota {
-    unsent: BTreeMap<ConnId, Unsent>,
+    unsent: BTreeMap<ConnId, UnsentMessages>,
     bytes: usize,
     waiting: BTreeSet<ConnId>,
 }
 
 #[derive(Debug)]
-struct Unsent {
+struct UnsentMessages {
     sizes: VecDeque<usize>,
     since: Now,
 }
 
 impl SendQuota {
-    /// Returns whether another message may be queued for the connection. If not, the connection is returned by the next
-    /// [`Self::take_waiting`].
+    /// Returns whether another message may be queued for the connection. If not, the connection is
+    /// returned by the next [`Self::take_waiting`].
     pub(crate) fn has_room(&mut self, conn: ConnId) -> bool {
         let room = self.bytes < MAX_BYTES;
         if !room {
@@ -41,7 +42,7 @@ impl SendQuota {
 
     /// Counts a queued message against the quota.
     pub(crate) fn add(&mut self, now: Now, conn: ConnId, size: usize) {
-        let unsent = self.unsent.entry(conn).or_insert_with(|| Unsent {
+        let unsent = self.unsent.entry(conn).or_insert_with(|| UnsentMessages {
             sizes: VecDeque::new(),
             since: now,
         });
@@ -73,7 +74,8 @@ impl SendQuota {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Returns the connections to close because they block others: no message was sent for [`SEND_TIMEOUT`].
+    /// Returns the connections to close because they block others: no message was sent for
+    /// [`SEND_TIMEOUT`].
     pub(crate) fn stuck(&self, now: Now) -> Vec<ConnId> {
         if self.waiting.is_empty() {
             return Vec::new();

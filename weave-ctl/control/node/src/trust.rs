@@ -1,14 +1,14 @@
-//! Host keys: this host's credentials, the gossip channel `weave-roster`, and the keys that neighbours have proved
-//! (wire.md 13).
+//! Host keys: this host's credentials, the gossip channel `weave-roster`, and the keys that
+//! neighbours have proved (wire.md 13).
 //!
 //! # States
-//! A host has *no roster*, an *unlocked* one while its cluster moves to host keys, or a *locked* one, with
-//! which only keys count.
+//! A host has *no roster*, an *unlocked* one while its cluster moves to host keys, or a *locked*
+//! one, with which only keys count.
 //!
 //! # Invariants
 //! - A host asks for admission only after its key is on disk.
-//! - With a locked roster, a neighbour stays connected only if it has proved a member's key and uses the name
-//!   bound to that key.
+//! - With a locked roster, a neighbour stays connected only if it has proved a member's key and
+//!   uses the name bound to that key.
 
 mod commands;
 mod confirmations;
@@ -19,24 +19,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 pub use commands::TrustRequest;
-pub(crate) use commands::{Surroundings, report_name};
+pub(crate) use commands::{TrustContext, report_name};
 use weave_membership::lease;
 use weave_membership::members::Members;
 use weave_membership::roster::{
-    Applicant, Credentials, Fingerprint, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement,
-    Terms,
+    AdmissionRefusal, Applicant, Credentials, Fingerprint, LeaseTerms, PublicKey, Roster,
+    RosterStatement, SecretKey, SignaturePurpose,
 };
 use weave_mesh::ConnId;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::{Checksum, Reconcile as _, Version};
 use weave_mesh::record_set::{Keys, RecordSet};
-use weave_mesh::records::Limits;
-use weave_mesh::signing::Keys as _;
+use weave_mesh::records::ChannelLimits;
+use weave_mesh::signing::MemberKeys as _;
 use weave_types::name::PeerName;
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-roster";
-/// Size from which no further record is added to a message, in bytes. It is more than a roster has room for.
+/// Size from which no further record is added to a message, in bytes. It is more than a roster has
+/// room for.
 const MAX_MESSAGE: usize = 9 << 20;
 /// Maximum number of messages about leases that wait for the end of a turn.
 const MAX_LEASE_MESSAGES: usize = 4096;
@@ -66,7 +67,7 @@ impl HostKey {
 }
 
 /// State of the host keys on one host.
-pub(crate) struct Trust {
+pub(crate) struct HostTrust {
     own: Applicant,
     key: HostKey,
     /// Peer name of each connection, with the key that the peer has proved.
@@ -94,11 +95,11 @@ pub(crate) struct Trust {
     /// Peers that ask to be enrolled with another key than the one to which their name is bound.
     mismatched: BTreeSet<PeerName>,
     /// Received messages about leases, with their signers.
-    lease_messages: Vec<(PublicKey, lease::Message)>,
-    confirmations: confirmations::Confirmations,
+    lease_messages: Vec<(PublicKey, lease::LeaseMessage)>,
+    confirmations: confirmations::RevocationConfirmations,
 }
 
-impl Trust {
+impl HostTrust {
     pub(crate) fn new(own: Applicant, key: HostKey) -> Self {
         let is_saved = matches!(key, HostKey::Saved(_));
         Self {
@@ -110,7 +111,8 @@ impl Trust {
             unannounced: Keys::new(),
             unsent: Keys::new(),
             is_changed: is_saved,
-            // Saved credentials are written again at the start, because one of their copies may be missing.
+            // Saved credentials are written again at the start, because one of their copies may be
+            // missing.
             is_unsaved: is_saved,
             is_on_disk: is_saved,
             is_key_saved: is_saved,
@@ -118,7 +120,7 @@ impl Trust {
             is_on_hold: false,
             mismatched: BTreeSet::new(),
             lease_messages: Vec::new(),
-            confirmations: confirmations::Confirmations::default(),
+            confirmations: confirmations::RevocationConfirmations::default(),
         }
     }
 
@@ -169,7 +171,8 @@ impl Trust {
 
     /// Takes a later roster. Returns the keys of the new records.
     fn replace(&mut self, roster: Roster) -> Keys {
-        // An expired host keeps its admission, which it presents to join again. Its lease has ended anyway.
+        // An expired host keeps its admission, which it presents to join again. Its lease has ended
+        // anyway.
         let is_listed = self
             .credentials()
             .is_some_and(|ours| roster.hosts().contains_key(&ours.key.public()));
@@ -191,7 +194,8 @@ impl Trust {
         new
     }
 
-    /// Adds records that have not come by gossip, and broadcasts the new ones. Returns whether there were any.
+    /// Adds records that have not come by gossip, and broadcasts the new ones. Returns whether
+    /// there were any.
     pub(crate) fn add(&mut self, lines: &[String]) -> bool {
         let lines = lines.iter().map(String::as_str);
         let next = self.roster().and_then(|roster| roster.with(lines));
@@ -203,11 +207,12 @@ impl Trust {
         !new.is_empty()
     }
 
-    /// Signs a statement with this host's key, and adds it. Returns whether the roster has taken it.
-    fn sign(&mut self, statement: &Statement) -> bool {
+    /// Signs a statement with this host's key, and adds it. Returns whether the roster has taken
+    /// it.
+    fn sign(&mut self, statement: &RosterStatement) -> bool {
         let line = self
             .credentials()
-            .map(|ours| ours.key.sign(Purpose::Roster, statement));
+            .map(|ours| ours.key.sign(SignaturePurpose::Roster, statement));
         self.add(line.as_slice())
     }
 
@@ -223,11 +228,12 @@ impl Trust {
         }
     }
 
-    pub(crate) fn take_lease_messages(&mut self) -> Vec<(PublicKey, lease::Message)> {
+    pub(crate) fn take_lease_messages(&mut self) -> Vec<(PublicKey, lease::LeaseMessage)> {
         std::mem::take(&mut self.lease_messages)
     }
 
-    /// Returns the members after a change of the roster, and broadcasts the records that others lack.
+    /// Returns the members after a change of the roster, and broadcasts the records that others
+    /// lack.
     pub(crate) fn take_changed(&mut self, out: &mut dyn ChannelContext) -> Option<Arc<Members>> {
         // A confirmed record would outlast a revocation of its signer that this host has forgotten.
         if !self.is_on_hold
@@ -258,7 +264,8 @@ impl Trust {
         self.is_changed
     }
 
-    /// Adds a connection. `key`: the one with which it was made, and the admissions that the peer has presented.
+    /// Adds a connection. `key`: the one with which it was made, and the admissions that the peer
+    /// has presented.
     ///
     /// # Errors
     /// Says why the peer is not welcome. The roster may have changed since the handshake began.
@@ -330,7 +337,7 @@ impl Trust {
             .credentials()
             .filter(|ours| self.is_key_saved && ours.own().is_none())
         {
-            let request = ours.key.sign(Purpose::Enrolment, &self.own);
+            let request = ours.key.sign(SignaturePurpose::Enrolment, &self.own);
             for admin in ours.roster.admins() {
                 // The request is repeated with each tick.
                 let _ = out.unicast(admin.name, request.clone().into());
@@ -338,7 +345,8 @@ impl Trust {
         }
     }
 
-    /// Uses the token `id` for the host with this key. `now` is in Unix seconds, and `owners` are the peers in the address ring.
+    /// Uses the token `id` for the host with this key. `now` is in Unix seconds, and `owners` are
+    /// the peers in the address ring.
     pub(crate) fn redeem(
         &mut self,
         now: i64,
@@ -346,46 +354,47 @@ impl Trust {
         id: Fingerprint,
         host: Applicant,
         owners: &BTreeSet<PeerName>,
-    ) -> Result<(), Refusal> {
-        let ours = self.credentials().ok_or(Refusal::UnknownToken)?;
+    ) -> Result<(), AdmissionRefusal> {
+        let ours = self.credentials().ok_or(AdmissionRefusal::UnknownToken)?;
         let invitation = ours
             .invitations
             .iter()
             .find(|invitation| invitation.id == id)
-            .ok_or(Refusal::UnknownToken)?;
+            .ok_or(AdmissionRefusal::UnknownToken)?;
         if invitation.check(now, &ours.roster)? == 0 {
-            return Err(Refusal::NoFreeUse);
+            return Err(AdmissionRefusal::NoFreeUse);
         }
 
         let admin = invitation.is_admin;
         let label = format!("{}({})", host.name, host.nickname);
         if self.is_clone || !ours.roster.is_admin(ours.key.public()) {
-            return Err(Refusal::NotAdmin);
+            return Err(AdmissionRefusal::NotAdmin);
         }
         if self.is_on_hold {
-            return Err(Refusal::NotSaved);
+            return Err(AdmissionRefusal::NotSaved);
         }
         // Every host joins with a new key.
         if ours.roster.hosts().contains_key(&key) {
-            return Err(Refusal::Unacceptable);
+            return Err(AdmissionRefusal::Unacceptable);
         }
         if ours.roster.names().contains(&host.name) {
-            return Err(Refusal::NameTaken);
+            return Err(AdmissionRefusal::NameTaken);
         }
         if owners.contains(&host.name) && !invitation.may_inherit(&ours.roster, host.name) {
-            return Err(Refusal::NameOwnsAddresses);
+            return Err(AdmissionRefusal::NameOwnsAddresses);
         }
         if !is_safe_in_shell(&host.nickname) {
-            return Err(Refusal::Nickname);
+            return Err(AdmissionRefusal::Nickname);
         }
 
-        let admission = Statement::Admit {
+        let admission = RosterStatement::Admit {
             key,
             host,
             admin,
             token: Some(id),
-            ephemeral: invitation.absence.map(|absence| Terms {
-                // The clock keeps an admin that was restored from a backup from using a number again.
+            ephemeral: invitation.absence.map(|absence| LeaseTerms {
+                // The clock keeps an admin that was restored from a backup from using a number
+                // again.
                 serial: ours
                     .roster
                     .next_serial(ours.key.public())
@@ -395,7 +404,7 @@ impl Trust {
             grants: invitation.grants.clone(),
         };
         if !self.sign(&admission) {
-            return Err(Refusal::Unacceptable);
+            return Err(AdmissionRefusal::Unacceptable);
         }
 
         tracing::info!(host = %label, key = %format_args!("{key:.16}"), "a host has joined");
@@ -403,7 +412,8 @@ impl Trust {
     }
 }
 
-/// Returns whether a nickname is harmless as a shell argument. Messages suggest commands with it, which admins paste into a shell.
+/// Returns whether a nickname is harmless as a shell argument. Messages suggest commands with it,
+/// which admins paste into a shell.
 fn is_safe_in_shell(nickname: &str) -> bool {
     !nickname.starts_with('-')
         && nickname
@@ -411,9 +421,9 @@ fn is_safe_in_shell(nickname: &str) -> bool {
             .all(|c| c.is_alphanumeric() || "-_.".contains(c))
 }
 
-impl RecordSet for Trust {
+impl RecordSet for HostTrust {
     /// The roster has a limit of its own.
-    const LIMITS: Limits = Limits::NO_RECORDS;
+    const LIMITS: ChannelLimits = ChannelLimits::NO_RECORDS;
 
     fn keys(&self) -> Keys {
         self.roster().map(Roster::keys).unwrap_or_default()
@@ -465,18 +475,19 @@ impl RecordSet for Trust {
         lines
     }
 
-    /// Handles a message about a revocation or a lease, or enrols a host. Until the cluster is locked, whoever has the password
-    /// is a member.
+    /// Handles a message about a revocation or a lease, or enrols a host. Until the cluster is
+    /// locked, whoever has the password is a member.
     fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
         if let Ok(message) = serde_json::from_slice(payload)
-            && let Some(signer) = Purpose::Confirmation.signer(&String::from_utf8_lossy(payload))
+            && let Some(signer) =
+                SignaturePurpose::Confirmation.signer(&String::from_utf8_lossy(payload))
         {
             return self.on_confirmation_message(out, signer, message);
         }
 
         if self.lease_messages.len() < MAX_LEASE_MESSAGES
             && let Ok(message) = serde_json::from_slice(payload)
-            && let Some(signer) = Purpose::Lease.signer(&String::from_utf8_lossy(payload))
+            && let Some(signer) = SignaturePurpose::Lease.signer(&String::from_utf8_lossy(payload))
         {
             return self.lease_messages.push((signer, message));
         }
@@ -487,13 +498,13 @@ impl RecordSet for Trust {
             && let Ok(host) = serde_json::from_slice::<Applicant>(payload)
             && !self.is_on_hold
             && (host.name == from && out.is_known(from))
-            && let Some(key) = Purpose::Enrolment.signer(&String::from_utf8_lossy(payload))
+            && let Some(key) = SignaturePurpose::Enrolment.signer(&String::from_utf8_lossy(payload))
             && !ours.roster.hosts().contains_key(&key)
         {
             if ours.roster.names().contains(&from) {
                 self.mismatched.insert(from);
             } else {
-                self.sign(&Statement::admit_member(key, host));
+                self.sign(&RosterStatement::admit_member(key, host));
             }
         }
     }

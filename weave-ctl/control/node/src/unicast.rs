@@ -1,10 +1,11 @@
-//! Gossip channels that carry single messages instead of replicated state. One of them carries the questions that hosts ask each
-//! other, and their answers (control.md 9.1), which the node passes on without reading them.
+//! Gossip channels that carry single messages instead of replicated state. One of them carries the
+//! questions that hosts ask each other, and their answers (control.md 9.1), which the node passes
+//! on without reading them.
 
 use std::sync::Arc;
 
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected};
-use weave_mesh::records::Limits;
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, RejectedMessage};
+use weave_mesh::records::ChannelLimits;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -14,7 +15,7 @@ pub const MAX_MESSAGE: usize = 1 << 20;
 
 /// Treatment of broadcasts on a unicast channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Notices {
+pub(crate) enum NoticeHandling {
     /// They are passed on.
     Relayed,
     /// They end here.
@@ -27,12 +28,12 @@ pub(crate) struct UnicastChannel {
     pub(crate) received: Vec<(PeerName, Vec<u8>)>,
     /// Time of the latest broadcast, which has no content.
     pub(crate) notice_at: Option<Now>,
-    notices: Notices,
+    notices: NoticeHandling,
     max_message: usize,
 }
 
 impl UnicastChannel {
-    pub(crate) fn new(max_message: usize, notices: Notices) -> Self {
+    pub(crate) fn new(max_message: usize, notices: NoticeHandling) -> Self {
         Self {
             received: Vec::new(),
             notice_at: None,
@@ -42,13 +43,13 @@ impl UnicastChannel {
     }
 }
 
-type Relayed = Result<Option<GossipData>, Rejected>;
+type Relayed = Result<Option<GossipData>, RejectedMessage>;
 
 impl Channel for UnicastChannel {
-    fn limits(&self) -> Limits {
-        Limits {
+    fn limits(&self) -> ChannelLimits {
+        ChannelLimits {
             message: self.max_message,
-            ..Limits::NO_RECORDS
+            ..ChannelLimits::NO_RECORDS
         }
     }
 
@@ -57,14 +58,14 @@ impl Channel for UnicastChannel {
         _: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), RejectedMessage> {
         self.received.push((from, payload.into()));
         Ok(())
     }
 
     fn on_broadcast(&mut self, out: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Relayed {
         self.notice_at = Some(out.now());
-        Ok((self.notices == Notices::Relayed).then(|| Arc::new(()) as GossipData))
+        Ok((self.notices == NoticeHandling::Relayed).then(|| Arc::new(()) as GossipData))
     }
 
     fn on_gossip(&mut self, _: &mut dyn ChannelContext, _: &[u8]) -> Relayed {

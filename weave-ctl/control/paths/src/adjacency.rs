@@ -18,7 +18,8 @@ pub(crate) struct Adjacency {
     /// Maximum inner packet size of the VXLAN packets that sleeve's threads write, in bytes.
     pub(crate) vxlan_limit: u32,
     pub(crate) sleeve: Option<(SessionId, SleevePath)>,
-    /// Peer that gets the fragments for this one: itself, or a relay. `None` for Weave Net, which knows no fragments.
+    /// Peer that gets the fragments for this one: itself, or a relay. `None` for Weave Net, which
+    /// knows no fragments.
     pub(crate) first_hop: Option<PeerName>,
 }
 

@@ -2,15 +2,16 @@
 
 use weave_types::Now;
 
-/// Collects deadlines from the code that checks them, so that no list of timers can disagree with that code.
+/// Collects deadlines from the code that checks them, so that no list of timers can disagree with
+/// that code.
 #[derive(Debug)]
-pub(crate) struct Clock {
+pub(crate) struct DeadlineClock {
     pub(crate) now: Now,
     /// Earliest future time that has been asked about.
     pub(crate) deadline: Option<Now>,
 }
 
-impl Clock {
+impl DeadlineClock {
     pub(crate) fn new(now: Now) -> Self {
         Self {
             now,

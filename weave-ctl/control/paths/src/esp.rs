@@ -11,7 +11,8 @@ use crate::SessionId;
 pub const LANES: usize = 4;
 /// Lowest SPI that is not reserved (RFC 4303 section 2.1).
 pub const MIN_SPI: u32 = 0x100;
-/// Bits that are set in the SPIs of NAT-T. They tell its packets from those of sleeve, which begin with a name.
+/// Bits that are set in the SPIs of NAT-T. They tell its packets from those of sleeve, which begin
+/// with a name.
 pub const NAT_T_SPI_BITS: u32 = 0xfff0_0000;
 /// Bytes that NAT-T needs in addition: the UDP header (RFC 3948).
 pub(crate) const UDP_OVERHEAD: u32 = 8;
@@ -43,7 +44,7 @@ pub struct TunnelId {
 
 /// Ends and secret of a tunnel. None of them ever changes: another address needs another session.
 #[derive(Clone)]
-pub struct Tunnel {
+pub struct EspTunnel {
     pub peer: PeerName,
     /// Short ID of the peer, to which decrypted packets are attributed.
     pub short_id: ShortId,
@@ -51,9 +52,11 @@ pub struct Tunnel {
     pub local: IpAddr,
     /// Address of the peer. The port matters only with [`Encapsulation::Udp`].
     pub remote: SocketAddr,
-    /// UDP destination port of the VXLAN packets that the peer sends inside ESP. Each host sends to the number of its own port.
+    /// UDP destination port of the VXLAN packets that the peer sends inside ESP. Each host sends to
+    /// the number of its own port.
     pub inbound_vxlan_port: u16,
-    /// Secret from which both ends derive a key and an SPI for each encapsulation, receiver and lane.
+    /// Secret from which both ends derive a key and an SPI for each encapsulation, receiver and
+    /// lane.
     pub secret: SessionKey,
 }
 

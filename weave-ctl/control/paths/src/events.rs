@@ -34,7 +34,8 @@ pub enum PathInput {
     Sleeve(SessionId, sleeve::PathEvent),
     /// The TCP stream to a peer is open, or has ended.
     Stream { peer: PeerName, is_open: bool },
-    /// Frames since the previous sample, at most [`SAMPLE_INTERVAL`] after one was sent. Idle peers are left out.
+    /// Frames since the previous sample, at most [`SAMPLE_INTERVAL`] after one was sent. Idle peers
+    /// are left out.
     Traffic(Vec<TrafficSample>),
     /// Sleeve has a frame for a peer in [`sleeve::Tables::on_demand`].
     Demand(PeerName),
@@ -55,11 +56,13 @@ pub enum PathInput {
 pub enum TrafficSource {
     /// Those of the fast path, for the next hop with this short ID.
     Kernel(ShortId),
-    /// Those of sleeve, for all sessions with this peer. They include fragments that one of the two relays.
+    /// Those of sleeve, for all sessions with this peer. They include fragments that one of the two
+    /// relays.
     Sleeve(PeerName),
 }
 
-/// Frames exchanged with one peer in one interval. Probes and their replies never count, nor fragments of them.
+/// Frames exchanged with one peer in one interval. Probes and their replies never count, nor
+/// fragments of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrafficSample {
     pub source: TrafficSource,
@@ -123,12 +126,13 @@ impl UnderlayRoute {
 
 /// Protection of the VXLAN packets on a [`NewPath`].
 #[derive(Clone)]
-pub enum Protection {
+pub enum VxlanProtection {
     /// None. Earlier tunnels to the address are removed, unless they are still open.
     None,
     /// Tunnels that [`KernelCommand::OpenTunnel`] provides.
     Tunnels,
-    /// Weave Net's tunnel, which opens with the path. Its keys are derived from this one (wire.md 8.9).
+    /// Weave Net's tunnel, which opens with the path. Its keys are derived from this one (wire.md
+    /// 8.9).
     WeaveNet(SessionKey),
 }
 
@@ -144,7 +148,7 @@ pub struct NewPath {
     pub zone: Option<u32>,
     /// Whether the fast path is tried, which needs a VXLAN device for the port.
     pub has_fast_path: bool,
-    pub protection: Protection,
+    pub protection: VxlanProtection,
 }
 
 /// Change of the kernel's state, which may take its time. Commands are carried out in order.
@@ -153,19 +157,21 @@ pub enum KernelCommand {
     Open(SessionId, NewPath),
     /// The peer's heartbeats come from another address, or the route has to be looked up again.
     Reroute(SessionId, IpAddr),
-    /// An IP packet of this length in bytes has reached the peer, so an ICMP error that said otherwise was false.
+    /// An IP packet of this length in bytes has reached the peer, so an ICMP error that said
+    /// otherwise was false.
     Carries(SessionId, u32),
-    /// Prepares to decrypt. Answered by [`esp::TunnelEvent::Decrypting`]. No tunnel is opened twice.
-    OpenTunnel(esp::TunnelId, Box<esp::Tunnel>),
+    /// Prepares to decrypt. Answered by [`esp::TunnelEvent::Decrypting`]. No tunnel is opened
+    /// twice.
+    OpenTunnel(esp::TunnelId, Box<esp::EspTunnel>),
     /// The peer can decrypt. Answered by [`esp::TunnelEvent::Encrypting`].
     ActivateTunnel(esp::TunnelId),
     /// Encrypts with the key that a Weave Net peer has announced.
     WeaveNetKey(ConnId, esp::KeyParameters),
-    /// Stops following the route, and closes the session's tunnels. The kernel keeps a closed tunnel while a next hop uses
-    /// it, and for a grace period.
+    /// Stops following the route, and closes the session's tunnels. The kernel keeps a closed
+    /// tunnel while a next hop uses it, and for a grace period.
     Close(SessionId),
     /// Replaces the forwarding tables of the fast path.
-    Tables(forwarding::Tables),
+    Tables(forwarding::ForwardingTables),
     /// Deletes at once the closed tunnels that no next hop uses.
     DropUnusedTunnels,
     /// Sets the short ID of this host.
@@ -182,29 +188,30 @@ pub enum SleeveCommand {
     /// Sends a probe or a reply, whichever route the session's frames take.
     Probe {
         session: SessionId,
-        route: sleeve::Route,
+        route: sleeve::SleeveRoute,
         /// Source address in UDP; `None` leaves it to the kernel.
         local: Option<IpAddr>,
         /// TTL in UDP; `None` for the usual one.
         ttl: Option<u8>,
         probe: sleeve::Probe,
     },
-    /// Opens the TCP stream to a peer from a local address, with a ticket. It replaces an earlier one, and carries the
-    /// packets of all sessions with that peer.
+    /// Opens the TCP stream to a peer from a local address, with a ticket. It replaces an earlier
+    /// one, and carries the packets of all sessions with that peer.
     Dial(PeerName, IpAddr, SocketAddr, u64),
     /// Accepts one TCP stream with this ticket.
     Expect(PeerName, u64),
     /// Closes the TCP stream to a peer, and forgets the ticket. No [`PathInput::Stream`] follows.
     CloseStream(PeerName),
     Remove(SessionId),
-    Tables(Box<sleeve::Tables>),
+    Tables(Box<sleeve::SleeveTables>),
     /// Forgets the MAC addresses of a peer that has left the topology.
     ForgetPeer(PeerName),
 }
 
 /// Command for the data path.
 pub enum PathCommand {
-    /// Sends a heartbeat on the fast path, which must not be fragmented. Answered by [`PathInput::HeartbeatSent`].
+    /// Sends a heartbeat on the fast path, which must not be fragmented. Answered by
+    /// [`PathInput::HeartbeatSent`].
     Heartbeat {
         session: SessionId,
         /// Next hop to test. It has [`NextHop::USABLE`] if it is in use.
@@ -227,12 +234,13 @@ pub enum PathOutput {
         data: Vec<u8>,
     },
     /// Sends a message to a peer without a connection. It may get lost.
-    Unicast(PeerName, crate::message::Message),
+    Unicast(PeerName, crate::message::PathMessage),
     /// A direct path to the peer of this connection works for the first time.
     Established(ConnId),
     /// The connection has to be closed.
     Close(ConnId, ConnectionError),
-    /// The UDP address at which a peer answers probes has changed; `None` if it no longer does at any.
+    /// The UDP address at which a peer answers probes has changed; `None` if it no longer does at
+    /// any.
     DirectAddress(PeerName, Option<SocketAddr>),
 }
 
@@ -241,6 +249,6 @@ impl PathOutput {
         let Self::Command(PathCommand::Sleeve(SleeveCommand::Probe { route, .. })) = self else {
             return false;
         };
-        matches!(route, sleeve::Route::Relay(_))
+        matches!(route, sleeve::SleeveRoute::Relay(_))
     }
 }

@@ -1,21 +1,22 @@
-//! Forwarding tables: computes the contents of the BPF maps from the mesh topology and the state of the
-//! paths. No I/O.
+//! Forwarding tables: computes the contents of the BPF maps from the mesh topology and the state of
+//! the paths. No I/O.
 //!
-//! A peer whose daemon has died or restarts disappears from the topology at once, but its kernel goes on
-//! forwarding. Its next hop is therefore retained for a while. Next hops on sleeve are not retained, because
-//! sleeve ends with its daemon.
+//! A peer whose daemon has died or restarts disappears from the topology at once, but its kernel
+//! goes on forwarding. Its next hop is therefore retained for a while. Next hops on sleeve are not
+//! retained, because sleeve ends with its daemon.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, Ipv6, NextHop, Sender, host_ip};
-use weave_mesh::routes::Tree;
+use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, Ipv6, NextHop, VxlanSender, host_ip};
+use weave_mesh::routes::BroadcastTree;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
-/// Time for which the next hop of a vanished peer is retained: the timeout of a silent path (wire.md 8.6).
+/// Time for which the next hop of a vanished peer is retained: the timeout of a silent path
+/// (wire.md 8.6).
 pub(crate) const RETENTION: Duration = Duration::from_secs(60);
 
 /// Fast path to a neighbour, resolved down to the network interface.
@@ -33,8 +34,8 @@ pub struct FastPath {
     pub vxlan_ifindex: u32,
     /// Maximum inner IP packet size, in bytes.
     pub mtu: u32,
-    /// The kernel must not fragment VXLAN packets on this path; [`NextHop::MTU_LIMITED`] gives the reasons. Packets longer
-    /// than `mtu` are left to userspace, which fragments them.
+    /// The kernel must not fragment VXLAN packets on this path; [`NextHop::MTU_LIMITED`] gives the
+    /// reasons. Packets longer than `mtu` are left to userspace, which fragments them.
     pub mtu_limited: bool,
     /// Packets in both directions must be protected by ESP.
     pub encrypted: bool,
@@ -70,7 +71,7 @@ pub enum Overlay {
 
 /// Topology and path state from which the tables are computed.
 #[derive(Debug, Clone, Default)]
-pub struct View {
+pub struct ForwardingView {
     /// Short ID of this host.
     pub own_id: u32,
     /// Short IDs of the other peers. Peers that do not own their short ID are left out.
@@ -86,13 +87,13 @@ pub struct View {
     /// Overlay in use by neighbour. Neighbours without a usable path are absent.
     pub overlays: BTreeMap<PeerName, Overlay>,
     /// Broadcast trees by origin, including the tree of this host.
-    pub floods: BTreeMap<PeerName, Tree>,
+    pub floods: BTreeMap<PeerName, BroadcastTree>,
     /// Whether these are one tree, as in a partial mesh.
     pub shares_tree: bool,
     /// Name of this host.
     pub own_name: Option<PeerName>,
-    /// Peers that are no longer connected to this host, but whose last topology record still lists that connection.
-    /// Most likely their daemon is dead and their kernel still forwards.
+    /// Peers that are no longer connected to this host, but whose last topology record still lists
+    /// that connection. Most likely their daemon is dead and their kernel still forwards.
     pub orphans: BTreeSet<PeerName>,
     /// Reachable peers whose path opens at the first frame, which sleeve has to see.
     pub on_demand: BTreeSet<PeerName>,
@@ -100,7 +101,7 @@ pub struct View {
     pub mtu: u32,
 }
 
-impl View {
+impl ForwardingView {
     /// Returns the short ID of another peer, in the type of the map keys.
     fn short_id_of(&self, name: &PeerName) -> Option<u32> {
         self.peers.get(name).map(|id| id.get().into())
@@ -121,20 +122,20 @@ impl View {
 
 /// Contents of the BPF maps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tables {
+pub struct ForwardingTables {
     /// Contents of `PEERS`: next hop by short ID.
     pub peers: BTreeMap<u32, NextHop>,
     /// Contents of `FLOODS`: next hops of broadcasts by short ID of the origin.
     pub floods: BTreeMap<u32, FloodHops>,
     /// Contents of `SENDERS`: neighbours by outer source address.
-    pub senders: BTreeMap<Ipv6, Sender>,
+    pub senders: BTreeMap<Ipv6, VxlanSender>,
     /// Peers with a new short ID, as pairs of old and new. Their MAC addresses move to the new one.
     pub renumbered: Vec<(u32, u32)>,
     /// Name of this host.
     pub own_name: Option<PeerName>,
     /// Short IDs of the hosts in the topology, including this one.
     pub short_ids: BTreeMap<PeerName, u16>,
-    /// See [`View::shares_tree`].
+    /// See [`ForwardingView::shares_tree`].
     pub shares_tree: bool,
 }
 
@@ -166,23 +167,25 @@ impl RetainedNextHop {
 /// Time that a new connection gets to validate the fast path which its predecessor has left in use.
 const VALIDATION_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Time for which a neighbour may still send directly after this host has begun to use a relay for it.
+/// Time for which a neighbour may still send directly after this host has begun to use a relay for
+/// it.
 const STRAGGLING: Duration = Duration::from_secs(10);
 
-/// Computes [`Tables`], and retains next hops of vanished peers.
+/// Computes [`ForwardingTables`], and retains next hops of vanished peers.
 #[derive(Debug, Default)]
 pub struct Forwarding {
     /// Usable next hops as of the last update, by short ID.
     usable: BTreeMap<u32, NextHop>,
     retained: BTreeMap<u32, RetainedNextHop>,
-    /// Direct next hops that a relay has replaced. Both ends learn of it at different times, so their packets are still accepted.
+    /// Direct next hops that a relay has replaced. Both ends learn of it at different times, so
+    /// their packets are still accepted.
     replaced: BTreeMap<u32, RetainedNextHop>,
     short_ids: BTreeMap<PeerName, u32>,
 }
 
 impl Forwarding {
-    /// Creates the state from the next hops that an earlier daemon left in the maps. All are retained
-    /// except those on sleeve, whose TAP ended with that daemon.
+    /// Creates the state from the next hops that an earlier daemon left in the maps. All are
+    /// retained except those on sleeve, whose TAP ended with that daemon.
     #[must_use]
     pub fn adopt(now: Now, peers: BTreeMap<u32, NextHop>) -> Self {
         let retained = peers
@@ -215,8 +218,9 @@ impl Forwarding {
         self.retained.remove(&id);
     }
 
-    /// Forgets the next hops of an earlier daemon that lead to or through a short ID whose peer is unknown, also to `view`.
-    pub fn forget_unidentified(&mut self, view: &View) {
+    /// Forgets the next hops of an earlier daemon that lead to or through a short ID whose peer is
+    /// unknown, also to `view`.
+    pub fn forget_unidentified(&mut self, view: &ForwardingView) {
         let listed = view.peers.values().map(|id| u32::from(id.get()));
         let known: BTreeSet<_> = self.short_ids.values().copied().chain(listed).collect();
         self.forget_next_hops(|hop| !known.contains(&hop.via));
@@ -224,7 +228,8 @@ impl Forwarding {
         self.retained.retain(|id, _| known.contains(id));
     }
 
-    /// Stops using the next hop to a peer whose session has been released. Its packets are still accepted for a while.
+    /// Stops using the next hop to a peer whose session has been released. Its packets are still
+    /// accepted for a while.
     pub fn release(&mut self, now: Now, peer: PeerName) {
         let Some(id) = self.short_ids.get(&peer) else {
             return;
@@ -249,15 +254,15 @@ impl Forwarding {
     }
 
     /// Computes the contents of the maps for the present topology.
-    pub fn update(&mut self, now: Now, view: &View) -> Tables {
+    pub fn update(&mut self, now: Now, view: &ForwardingView) -> ForwardingTables {
         let own = view.own_name.zip(u16::try_from(view.own_id).ok());
         let others = view.peers.iter().map(|(name, id)| (*name, id.get()));
-        let mut tables = Tables {
+        let mut tables = ForwardingTables {
             renumbered: self.update_short_ids(view),
             own_name: view.own_name,
             short_ids: own.into_iter().chain(others).collect(),
             shares_tree: view.shares_tree,
-            ..Tables::default()
+            ..ForwardingTables::default()
         };
 
         let view = &self.without_early_sleeve(now, view);
@@ -268,7 +273,8 @@ impl Forwarding {
                 .insert(id.get().into(), hop.unwrap_or_default());
         }
 
-        // Routes are computed with a delay, so one may lead over a new connection whose overlays do not work yet.
+        // Routes are computed with a delay, so one may lead over a new connection whose overlays do
+        // not work yet.
         let routed: BTreeSet<u32> = view
             .routes
             .iter()
@@ -318,8 +324,9 @@ impl Forwarding {
         tables
     }
 
-    /// Remembers the direct next hops of `live` peers that the new tables replace by a relay, and forgets those that have expired.
-    fn track_replaced(&mut self, now: Now, tables: &Tables, live: &BTreeSet<u32>) {
+    /// Remembers the direct next hops of `live` peers that the new tables replace by a relay, and
+    /// forgets those that have expired.
+    fn track_replaced(&mut self, now: Now, tables: &ForwardingTables, live: &BTreeSet<u32>) {
         let direct = self
             .retained
             .iter()
@@ -336,9 +343,13 @@ impl Forwarding {
         self.replaced.retain(|_, replaced| replaced.until > now);
     }
 
-    /// Hides sleeve where it has merely been quicker than the fast path on a new connection. A retained next hop carries the
-    /// traffic meanwhile, and stays if that connection ends again.
-    fn without_early_sleeve<'a>(&mut self, now: Now, view: &'a View) -> Cow<'a, View> {
+    /// Hides sleeve where it has merely been quicker than the fast path on a new connection. A
+    /// retained next hop carries the traffic meanwhile, and stays if that connection ends again.
+    fn without_early_sleeve<'a>(
+        &mut self,
+        now: Now,
+        view: &'a ForwardingView,
+    ) -> Cow<'a, ForwardingView> {
         let mut visible = Cow::Borrowed(view);
         let on_sleeve = view
             .tries_fast_path
@@ -368,8 +379,9 @@ impl Forwarding {
         visible
     }
 
-    /// Records the short ID of each peer, and returns the pairs of old and new for those that have changed.
-    fn update_short_ids(&mut self, view: &View) -> Vec<(u32, u32)> {
+    /// Records the short ID of each peer, and returns the pairs of old and new for those that have
+    /// changed.
+    fn update_short_ids(&mut self, view: &ForwardingView) -> Vec<(u32, u32)> {
         let mut changed = Vec::new();
         for (name, id) in &view.peers {
             let id = u32::from(id.get());
@@ -386,8 +398,9 @@ impl Forwarding {
         changed
     }
 
-    /// Returns whether the last known next hop of a peer is the peer itself. A direct path is better than a
-    /// relay that may not have noticed yet that the daemon is dead, or cannot reach the peer.
+    /// Returns whether the last known next hop of a peer is the peer itself. A direct path is
+    /// better than a relay that may not have noticed yet that the daemon is dead, or cannot reach
+    /// the peer.
     fn was_direct(&self, id: u32) -> bool {
         let retained = self.retained.get(&id).map(|retained| &retained.hop);
         self.usable
@@ -396,9 +409,9 @@ impl Forwarding {
             .is_some_and(|hop| hop.via == id)
     }
 
-    /// Retains the next hops of peers that are not in `live`. Removes those that have expired, or whose peer is in
-    /// `live` again.
-    fn retain_vanished(&mut self, now: Now, view: &View, live: &BTreeSet<u32>) {
+    /// Retains the next hops of peers that are not in `live`. Removes those that have expired, or
+    /// whose peer is in `live` again.
+    fn retain_vanished(&mut self, now: Now, view: &ForwardingView, live: &BTreeSet<u32>) {
         for (id, hop) in std::mem::take(&mut self.usable) {
             if !live.contains(&id) && survives_daemon(&hop) {
                 self.retained
@@ -412,7 +425,7 @@ impl Forwarding {
         });
     }
 
-    fn floods(&self, view: &View, routed: &BTreeSet<u32>) -> BTreeMap<u32, FloodHops> {
+    fn floods(&self, view: &ForwardingView, routed: &BTreeSet<u32>) -> BTreeMap<u32, FloodHops> {
         let mut floods = BTreeMap::new();
         // In a partial mesh, all origins behind one neighbour have the same tree.
         let mut known = BTreeMap::new();
@@ -435,10 +448,10 @@ impl Forwarding {
         floods
     }
 
-    /// Returns the vanished neighbours that still receive this host's broadcasts: no other peer relays them, and the
-    /// neighbour does not send them back. In a partial mesh its kernel would pass them on along the old tree, so that other
-    /// hosts would get them twice.
-    fn vanished_neighbours(&self, view: &View, routed: &BTreeSet<u32>) -> Vec<u32> {
+    /// Returns the vanished neighbours that still receive this host's broadcasts: no other peer
+    /// relays them, and the neighbour does not send them back. In a partial mesh its kernel would
+    /// pass them on along the old tree, so that other hosts would get them twice.
+    fn vanished_neighbours(&self, view: &ForwardingView, routed: &BTreeSet<u32>) -> Vec<u32> {
         if view.shares_tree {
             return Vec::new();
         }
@@ -451,8 +464,8 @@ impl Forwarding {
             .collect()
     }
 
-    fn senders(&self, view: &View) -> BTreeMap<Ipv6, Sender> {
-        let mut senders = BTreeMap::<_, Sender>::new();
+    fn senders(&self, view: &ForwardingView) -> BTreeMap<Ipv6, VxlanSender> {
+        let mut senders = BTreeMap::<_, VxlanSender>::new();
 
         for RetainedNextHop { hop, .. } in self.replaced.values().chain(self.retained.values()) {
             let tunnel = (hop.flags & NextHop::ENCRYPTED != 0).then_some(hop.tunnel);
@@ -462,7 +475,8 @@ impl Forwarding {
 
         for (name, path) in &view.fast_paths {
             let short_id = view.peers.get(name).map_or(0, |id| id.get().into());
-            // Until heartbeats have passed the stack, the host's firewall may be against this traffic.
+            // Until heartbeats have passed the stack, the host's firewall may be against this
+            // traffic.
             let bypass = (path.usable && path.bypasses_on_receive).then_some(path.ifindex);
             add_sender(
                 &mut senders,
@@ -477,17 +491,18 @@ impl Forwarding {
     }
 }
 
-/// Adds a neighbour to the contents of `SENDERS`. `bypass` is the interface on which its packets may skip the stack.
+/// Adds a neighbour to the contents of `SENDERS`. `bypass` is the interface on which its packets
+/// may skip the stack.
 fn add_sender(
-    senders: &mut BTreeMap<Ipv6, Sender>,
+    senders: &mut BTreeMap<Ipv6, VxlanSender>,
     ip: Ipv6,
     short_id: u32,
     tunnel: Option<u16>,
     bypass: Option<u32>,
 ) {
-    let sender = senders.entry(ip).or_insert(Sender {
+    let sender = senders.entry(ip).or_insert(VxlanSender {
         short_id,
-        ..Sender::default()
+        ..VxlanSender::default()
     });
 
     // A tunnel with a slot identifies its peer itself. Its entry only refuses unencrypted packets.
@@ -496,12 +511,14 @@ fn add_sender(
         sender.ifindex = bypass.unwrap_or(0);
     }
 
-    // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
+    // If several neighbours have one address, encryption is demanded as soon as one of them needs
+    // it.
     sender.mark |= tunnel.map_or(0, |_| DECRYPTED_MARK);
 }
 
-/// Returns the entry of `FLOODS` for a tree, with the short IDs of `further` neighbours that get the broadcasts too.
-fn flood_hops(view: &View, tree: &Tree, further: Vec<u32>) -> FloodHops {
+/// Returns the entry of `FLOODS` for a tree, with the short IDs of `further` neighbours that get
+/// the broadcasts too.
+fn flood_hops(view: &ForwardingView, tree: &BroadcastTree, further: Vec<u32>) -> FloodHops {
     let sleeve = tree
         .to
         .iter()
@@ -534,7 +551,7 @@ fn survives_daemon(hop: &NextHop) -> bool {
     hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE
 }
 
-fn next_hop(view: &View, via: PeerName) -> Option<NextHop> {
+fn next_hop(view: &ForwardingView, via: PeerName) -> Option<NextHop> {
     let id = *view.peers.get(&via)?;
     match view.overlays.get(&via)? {
         Overlay::Fastdp => view

@@ -27,16 +27,16 @@ fn fast_path(n: u8) -> FastPath {
     }
 }
 
-fn tree(from: u64, to: &[u64]) -> Tree {
-    Tree {
+fn tree(from: u64, to: &[u64]) -> BroadcastTree {
+    BroadcastTree {
         from: Some(name(from)),
         to: to.iter().map(|n| name(*n)).collect(),
     }
 }
 
 /// This host is 1, peer 2 is a neighbour, and peer 3 is behind peer 2.
-fn view() -> View {
-    View {
+fn view() -> ForwardingView {
+    ForwardingView {
         own_id: 101,
         on_demand: BTreeSet::new(),
         mtu: 1416,
@@ -100,11 +100,11 @@ fn the_next_hop_of_a_vanished_peer_is_retained_for_one_minute() {
     let mut forwarding = Forwarding::default();
     let before = forwarding.update(at(0), &view());
 
-    let gone = View {
+    let gone = ForwardingView {
         own_id: 101,
         own_name: Some(name(1)),
         floods: [(name(1), tree(1, &[]))].into(),
-        ..View::default()
+        ..ForwardingView::default()
     };
     let during = forwarding.update(at(10), &gone);
     assert_eq!(during.peers, before.peers, "next hops are unchanged");
@@ -135,7 +135,7 @@ fn the_next_hop_of_a_vanished_peer_is_retained_for_one_minute() {
 fn next_hops_are_retained_while_a_connection_is_replaced() {
     let mut forwarding = Forwarding::default();
     let before = forwarding.update(at(0), &view());
-    let replaced = View {
+    let replaced = ForwardingView {
         overlays: BTreeMap::new(),
         ..view()
     };
@@ -172,8 +172,8 @@ fn a_dead_path_is_not_retained_and_a_better_route_replaces_the_next_hop() {
     );
 }
 
-/// An orphan is a peer whose daemon has probably died. Other peers still list their connections with it, so a route
-/// exists, but that route may not work.
+/// An orphan is a peer whose daemon has probably died. Other peers still list their connections
+/// with it, so a route exists, but that route may not work.
 #[test]
 fn an_orphan_keeps_its_direct_next_hop() {
     let mut forwarding = Forwarding::default();
@@ -184,7 +184,7 @@ fn an_orphan_keeps_its_direct_next_hop() {
     both.floods.insert(name(1), tree(1, &[2, 3]));
     let before = forwarding.update(at(0), &both);
 
-    let mut orphaned = View {
+    let mut orphaned = ForwardingView {
         orphans: [name(3)].into(),
         ..view()
     };
@@ -222,10 +222,10 @@ fn an_orphan_keeps_its_direct_next_hop() {
 fn next_hops_of_an_earlier_daemon_are_retained() {
     let left = Forwarding::default().update(at(0), &view()).peers;
     let mut forwarding = Forwarding::adopt(at(100), left.clone());
-    let alone = View {
+    let alone = ForwardingView {
         own_id: 101,
         own_name: Some(name(1)),
-        ..View::default()
+        ..ForwardingView::default()
     };
     assert_eq!(forwarding.update(at(101), &alone).peers, left);
     assert!(forwarding.update(at(160), &alone).peers.is_empty());
@@ -242,9 +242,9 @@ fn inherited_next_hops_of_unknown_peers_can_be_forgotten() {
     let inherited = [hop_of(2), behind_unknown, hop_of(4), unknown_behind_known];
     let mut forwarding = Forwarding::adopt(at(0), inherited.into());
 
-    let unconnected = View {
+    let unconnected = ForwardingView {
         peers: view().peers,
-        ..View::default()
+        ..ForwardingView::default()
     };
     assert_eq!(forwarding.update(at(1), &unconnected).senders.len(), 2);
 
@@ -259,12 +259,12 @@ fn a_vanished_neighbour_gets_broadcasts_only_in_a_full_mesh() {
     for (shares_tree, copies) in [(false, Some(1)), (true, None)] {
         let mut forwarding = Forwarding::default();
         forwarding.update(at(0), &view());
-        let alone = View {
+        let alone = ForwardingView {
             own_id: 101,
             own_name: Some(name(1)),
             floods: [(name(1), tree(1, &[]))].into(),
             shares_tree,
-            ..View::default()
+            ..ForwardingView::default()
         };
         let tables = forwarding.update(at(1), &alone);
         assert_eq!(tables.floods.get(&101).map(|hops| hops.count), copies);
@@ -283,8 +283,8 @@ fn a_changed_short_id_is_reported_with_the_old_one() {
 }
 
 /// Returns [`view`] with peer 2 on sleeve.
-fn on_sleeve() -> View {
-    View {
+fn on_sleeve() -> ForwardingView {
+    ForwardingView {
         overlays: [(name(2), Overlay::Sleeve)].into(),
         ..view()
     }
@@ -370,10 +370,10 @@ fn next_hops_on_sleeve_are_not_retained() {
     let mut forwarding = Forwarding::default();
     let left = forwarding.update(at(0), &on_sleeve()).peers;
 
-    let alone = View {
+    let alone = ForwardingView {
         own_id: 101,
         own_name: Some(name(1)),
-        ..View::default()
+        ..ForwardingView::default()
     };
     assert!(
         forwarding.update(at(1), &alone).peers.is_empty(),
@@ -422,7 +422,8 @@ fn tunnels_tell_peers_at_one_address_apart_and_outlast_the_daemon() {
     assert_eq!(before.floods[&103].from, 103);
     assert_eq!(before.peers[&103].tunnel, 3);
 
-    let after = Forwarding::adopt(at(0), before.peers.clone()).update(at(1), &View::default());
+    let after =
+        Forwarding::adopt(at(0), before.peers.clone()).update(at(1), &ForwardingView::default());
     assert_eq!(after.peers, before.peers);
     assert_eq!(
         after.senders[&ipv4_mapped([172, 31, 0, 2])].mark,
@@ -430,7 +431,8 @@ fn tunnels_tell_peers_at_one_address_apart_and_outlast_the_daemon() {
     );
 }
 
-/// The mesh routes over a new connection only after both ends have gossiped it, which takes seconds on a busy host.
+/// The mesh routes over a new connection only after both ends have gossiped it, which takes seconds
+/// on a busy host.
 #[test]
 fn a_retained_next_hop_gives_way_to_sleeve_only_once_there_is_a_route() {
     let inherited = fast_path(2).next_hop(ShortId::new(102).unwrap());

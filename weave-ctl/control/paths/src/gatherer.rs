@@ -1,14 +1,16 @@
-//! Candidate gathering for NAT traversal: this host's own addresses, and its reflexive addresses (wire.md 14.4).
+//! Candidate gathering for NAT traversal: this host's own addresses, and its reflexive addresses
+//! (wire.md 14.4).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weave_types::socket_address::{is_link_local, is_private};
 
-use crate::message::{Candidates, Nat};
+use crate::message::{Nat, PunchCandidates};
 
 /// Maximum number of addresses that a host announces.
 pub(crate) const MAX_CANDIDATES: usize = 8;
-/// TTLs that a packet may have which opens this host's routers: it passes one, two or three of them.
+/// TTLs that a packet may have which opens this host's routers: it passes one, two or three of
+/// them.
 pub(crate) const LOW_TTLS: [u8; 3] = [2, 3, 4];
 /// Maximum number of candidates that are addresses of NAT routers.
 const MAX_TRANSLATED: usize = 2;
@@ -82,12 +84,13 @@ impl CandidateGatherer {
     }
 
     /// Returns what this host tells a peer.
-    pub(crate) fn candidates(&self) -> Candidates {
+    pub(crate) fn candidates(&self) -> PunchCandidates {
         let own = self.own().map(|ip| SocketAddr::new(ip, self.port));
         let mut addresses = first_reachable(own, MAX_CANDIDATES - MAX_TRANSLATED);
         addresses.sort_by_key(|address| !is_private(address.ip()));
 
-        // A router that has changed the port only because another of its hosts uses it may keep it for the next destination.
+        // A router that has changed the port only because another of its hosts uses it may keep it
+        // for the next destination.
         let guesses = self
             .translated()
             .map(|mapped| SocketAddr::new(mapped.ip(), self.port));
@@ -97,7 +100,7 @@ impl CandidateGatherer {
         ));
 
         addresses.retain(|_| !self.is_hidden);
-        Candidates {
+        PunchCandidates {
             addresses,
             nat: self.nat(),
         }
@@ -108,7 +111,8 @@ impl CandidateGatherer {
         !self.is_hidden && is_reachable(address) && self.own().all(|own| own != address.ip())
     }
 
-    /// Returns the TTL of a packet that passes this host's routers, but not the last one before a neighbour beyond them.
+    /// Returns the TTL of a packet that passes this host's routers, but not the last one before a
+    /// neighbour beyond them.
     pub(crate) fn low_ttl(&self) -> u8 {
         let [lowest, .., highest] = LOW_TTLS;
         let routers = self

@@ -2,9 +2,10 @@
 
 use weave_common::{Heartbeat, NextHop};
 
-/// Returns the UDP payload of a heartbeat: VXLAN header and inner frame (wire.md 8.6). `dst` and `src` are the short
-/// IDs of the peers. `mtu` is the overlay MTU between the two hosts, in bytes: the frame is as long as the longest
-/// frame of a container, and so tests that such frames arrive. For `kind` see [`Heartbeat::kind`].
+/// Returns the UDP payload of a heartbeat: VXLAN header and inner frame (wire.md 8.6). `dst` and
+/// `src` are the short IDs of the peers. `mtu` is the overlay MTU between the two hosts, in bytes:
+/// the frame is as long as the longest frame of a container, and so tests that such frames arrive.
+/// For `kind` see [`Heartbeat::kind`].
 #[must_use]
 pub fn packet((dst, src): (u16, u16), conn_uid: u64, mtu: u32, kind: u16) -> Vec<u8> {
     let frame_len = (14 + mtu as usize).max(Heartbeat::HOP_OFFSET + size_of::<NextHop>());

@@ -6,31 +6,32 @@ use std::time::Duration;
 
 use weave_mesh::core::Mesh;
 use weave_mesh::secrets::SecretSource;
-use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use crate::clock::Clock;
-use crate::demand::Demand;
+use crate::clock::DeadlineClock;
+use crate::demand::PeerDemand;
 use crate::gatherer::CandidateGatherer;
-use crate::key_exchange::{Credentials, Parameters};
+use crate::key_exchange::{ExchangeCredentials, SessionParameters};
 use crate::{Config, KernelCommand, PathCommand, PathOutput, SessionId, SleeveCommand};
 
 /// Limit for probes to one IP address from which none is answered, whoever has named it.
-const UNVALIDATED: Rate = Rate {
+const UNVALIDATED: RefillRate = RefillRate {
     burst: 16,
     every: Duration::from_secs(4),
 };
 
 /// State of this host.
-pub(crate) struct Host {
+pub(crate) struct LocalHostState {
     pub(crate) config: Config,
-    pub(crate) credentials: Option<Credentials>,
+    pub(crate) credentials: Option<ExchangeCredentials>,
     pub(crate) gatherer: CandidateGatherer,
     pub(crate) secrets: SecretSource,
-    /// Whether frames for peers without a connection go in their sessions, and not from neighbour to neighbour.
+    /// Whether frames for peers without a connection go in their sessions, and not from neighbour
+    /// to neighbour.
     pub(crate) is_end_to_end: bool,
-    pub(crate) demand: Demand,
+    pub(crate) demand: PeerDemand,
     /// Peers that have connected since the last flush.
     pub(crate) connected: BTreeSet<PeerName>,
     /// Peers whose sessions have been released since the last flush.
@@ -39,7 +40,8 @@ pub(crate) struct Host {
     pub(crate) owners: BTreeMap<SessionId, PeerName>,
     /// Peers that sleeve reaches directly, and that can therefore relay, with their round trips.
     pub(crate) relays: BTreeMap<PeerName, Duration>,
-    /// Relays through which probes go unanswered. The path to the relay itself may be idle, and at fault.
+    /// Relays through which probes go unanswered. The path to the relay itself may be idle, and at
+    /// fault.
     pub(crate) suspect_relays: BTreeSet<PeerName>,
     /// Whether the forwarding tables have to be computed.
     pub(crate) is_stale: bool,
@@ -50,14 +52,15 @@ pub(crate) struct Host {
     unvalidated: BTreeMap<IpAddr, TokenBucket>,
 }
 
-impl Host {
-    /// Returns whether encrypted frames must take sleeve, because only its threads can check their addresses (wire.md 13.11).
+impl LocalHostState {
+    /// Returns whether encrypted frames must take sleeve, because only its threads can check their
+    /// addresses (wire.md 13.11).
     pub(crate) fn checks_on_sleeve(&self) -> bool {
         self.config.is_open_vswitch
             && self
                 .credentials
                 .as_ref()
-                .is_some_and(Credentials::has_host_keys)
+                .is_some_and(ExchangeCredentials::has_host_keys)
     }
 
     pub(crate) fn new(config: Config, gatherer: CandidateGatherer, secrets: SecretSource) -> Self {
@@ -67,7 +70,7 @@ impl Host {
             gatherer,
             secrets,
             is_end_to_end: false,
-            demand: Demand::default(),
+            demand: PeerDemand::default(),
             connected: BTreeSet::new(),
             released: Vec::new(),
             owners: BTreeMap::new(),
@@ -86,7 +89,8 @@ impl Host {
         u16::try_from(self.config.mtu.bytes()).unwrap_or(u16::MAX)
     }
 
-    /// Returns whether this host needs a session with a peer that has no connection. The mesh may be waiting for hole punching.
+    /// Returns whether this host needs a session with a peer that has no connection. The mesh may
+    /// be waiting for hole punching.
     pub(crate) fn wants_session(&self, mesh: &Mesh, peer: PeerName) -> bool {
         if !mesh.is_partial() {
             return true;
@@ -125,28 +129,29 @@ impl Host {
             .take(now, UNVALIDATED)
     }
 
-    /// Lifts the limit on probes to an address. Many hosts may share the address, and only one that receives there can reply.
+    /// Lifts the limit on probes to an address. Many hosts may share the address, and only one that
+    /// receives there can reply.
     pub(crate) fn mark_validated(&mut self, address: IpAddr) {
         self.unvalidated.remove(&address);
     }
 }
 
 /// State that a peer may use while it handles one event.
-pub(crate) struct Context<'a> {
-    pub(crate) clock: Clock,
+pub(crate) struct PathContext<'a> {
+    pub(crate) clock: DeadlineClock,
     pub(crate) mesh: &'a Mesh,
-    pub(crate) host: &'a mut Host,
+    pub(crate) host: &'a mut LocalHostState,
 }
 
-impl Context<'_> {
+impl PathContext<'_> {
     pub(crate) fn now(&self) -> Now {
         self.clock.now
     }
 
     /// Returns what this host announces in a key exchange.
-    pub(crate) fn parameters(&self) -> Parameters {
+    pub(crate) fn parameters(&self) -> SessionParameters {
         let config = &self.host.config;
-        Parameters {
+        SessionParameters {
             uid: self.mesh.own().map_or(0, |own| own.uid),
             aes: config.has_aes,
             mtu: self.host.mtu(),

@@ -1,6 +1,7 @@
 //! Paths from this host to its peers, and the forwarding tables that follow from them. No I/O.
 //!
-//! Each weave peer has **one session and one table of paths**, whether or not the mesh has a connection to it:
+//! Each weave peer has **one session and one table of paths**, whether or not the mesh has a
+//! connection to it:
 //!
 //! ```text
 //!   connection, hole punching, relays ──▶ table of paths ──▶ ranking ──▶ forwarding tables
@@ -18,20 +19,24 @@
 //! | [`forwarding`] | the contents of the kernel's maps, which outlast a peer's daemon |
 //! | [`weave_net`] | Weave Net's heartbeats, keys and overlay switch; frozen |
 //!
-//! **Probes take the same way as frames** (docs/reference/underlays.md). On the fast path the daemon writes them to the VXLAN device, whose
-//! program sends them with the code for containers' frames. They count only after the receiver's stack.
-//! `weave-ctl/dataplane/linux/src/steering.rs` rules out stack bypass where it would evade IPsec or a routing rule.
+//! **Probes take the same way as frames** (docs/reference/underlays.md). On the fast path the
+//! daemon writes them to the VXLAN device, whose program sends them with the code for containers'
+//! frames. They count only after the receiver's stack. `weave-ctl/dataplane/linux/src/steering.rs`
+//! rules out stack bypass where it would evade IPsec or a routing rule.
 //!
-//! **MTU.** The MTU of a host's containers is chosen at the start ([`mtu`]); hosts may have different ones. Each pair uses the
-//! largest size that both hosts and the path between them support. Longer packets are answered with ICMP "too big". Sleeve's
-//! threads fragment those whose sender allows that or cannot react (multicast, IPv6 up to 1280 bytes).
+//! **MTU.** The MTU of a host's containers is chosen at the start ([`mtu`]); hosts may have
+//! different ones. Each pair uses the largest size that both hosts and the path between them
+//! support. Longer packets are answered with ICMP "too big". Sleeve's threads fragment those whose
+//! sender allows that or cannot react (multicast, IPv6 up to 1280 bytes).
 //!
-//! **Relays.** With encryption, every peer is a next hop of its own, and each host sends its floods to all peers itself. A relay
-//! only passes on *fragments* of sleeve's packets, which it cannot read. Without encryption, or with Weave Net in the cluster,
-//! frames follow the mesh's routes from neighbour to neighbour, and the relay's BPF programs rewrite the outer addresses.
+//! **Relays.** With encryption, every peer is a next hop of its own, and each host sends its floods
+//! to all peers itself. A relay only passes on *fragments* of sleeve's packets, which it cannot
+//! read. Without encryption, or with Weave Net in the cluster, frames follow the mesh's routes from
+//! neighbour to neighbour, and the relay's BPF programs rewrite the outer addresses.
 //!
-//! **Partial mesh.** In a large cluster only neighbours have lasting paths, and floods follow the mesh's trees. The next hop of any
-//! other peer is sleeve, which holds the first frames until the pair has a path. The pair gives that up when it is idle.
+//! **Partial mesh.** In a large cluster only neighbours have lasting paths, and floods follow the
+//! mesh's trees. The next hop of any other peer is sleeve, which holds the first frames until the
+//! pair has a path. The pair gives that up when it is idle.
 #![forbid(unsafe_code)]
 
 mod adjacency;
@@ -59,8 +64,9 @@ pub mod weave_net;
 pub use adjacency::PathStatus;
 pub use demand::IDLE_TIMEOUT;
 pub use events::{
-    KernelCommand, NewPath, PathCommand, PathInput, PathOutput, Protection, SAMPLE_INTERVAL,
-    SendError, SessionId, SleeveCommand, StackBypass, TrafficSample, TrafficSource, UnderlayRoute,
+    KernelCommand, NewPath, PathCommand, PathInput, PathOutput, SAMPLE_INTERVAL, SendError,
+    SessionId, SleeveCommand, StackBypass, TrafficSample, TrafficSource, UnderlayRoute,
+    VxlanProtection,
 };
 pub use paths::{Config, NewConnection, Paths};
 

@@ -1,5 +1,5 @@
-//! Messages between weave peers about their paths (wire.md 14.4), in JSON. They travel on the pair's connection, and without
-//! one as gossip unicasts.
+//! Messages between weave peers about their paths (wire.md 14.4), in JSON. They travel on the
+//! pair's connection, and without one as gossip unicasts.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,7 @@ use weave_types::path_table::RelayReason;
 use crate::key_exchange::Flight;
 use crate::sleeve::Probe;
 
-/// Index and tag of the overlay control message that carries a [`Message`] (wire.md 7.4).
+/// Index and tag of the overlay control message that carries a [`PathMessage`] (wire.md 7.4).
 pub(crate) const CONTROL: (u8, u8) = (0, 0x40);
 /// Maximum length of a message, in bytes.
 const MAX_LEN: usize = 4096;
@@ -17,13 +17,13 @@ const MAX_LEN: usize = 4096;
 /// Message to a weave peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Message {
+pub enum PathMessage {
     /// Step of the key exchange.
     Flight(Flight),
     /// Test whether the daemon answers, or the reply.
     Probe(Probe),
     /// Step towards a direct path.
-    Candidates(PunchStep, Candidates),
+    Candidates(PunchStep, PunchCandidates),
     /// The end that has dialled the connection needs a TCP stream for frames.
     StreamRequest,
     /// The other end accepts one stream with this ticket.
@@ -34,7 +34,7 @@ pub enum Message {
     Released,
 }
 
-impl Message {
+impl PathMessage {
     pub(crate) fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
@@ -47,7 +47,7 @@ impl Message {
     }
 }
 
-/// Progress of the sender of [`Message::Candidates`].
+/// Progress of the sender of [`PathMessage::Candidates`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PunchStep {
@@ -61,7 +61,7 @@ pub enum PunchStep {
 
 /// The UDP addresses at which a host may be reached, and its kind of NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Candidates {
+pub struct PunchCandidates {
     /// Its own addresses, then those at which its neighbours see it; the best first.
     pub addresses: Vec<SocketAddr>,
     pub nat: Nat,
@@ -81,7 +81,8 @@ pub enum Nat {
     PortChanging,
     /// No neighbour gets the host's UDP packets.
     NoUdp,
-    /// The host was launched with `--no-discovery`, and neither sends probes nor tells its addresses.
+    /// The host was launched with `--no-discovery`, and neither sends probes nor tells its
+    /// addresses.
     Hidden,
 }
 

@@ -1,8 +1,9 @@
-//! Overlay MTU: that of this host's containers. It is chosen at the start, and no neighbour or path changes it.
+//! Overlay MTU: that of this host's containers. It is chosen at the start, and no neighbour or path
+//! changes it.
 
 use weave_common::{IPV6_MIN_MTU, OVERHEAD};
 
-use crate::sleeve::headers::Headers;
+use crate::sleeve::headers::SleeveHeaders;
 
 /// Overlay MTU of Weave Net 2, in bytes.
 pub(crate) const WEAVE_NET_MTU: u32 = 1376;
@@ -10,7 +11,8 @@ pub(crate) const WEAVE_NET_MTU: u32 = 1376;
 pub(crate) const ESP_OVERHEAD: u32 = 34;
 /// Minimum MTU, in bytes: every IPv4 host accepts packets of 576 bytes (RFC 791).
 pub(crate) const MIN_MTU: u32 = 576;
-/// MTU that Weave Net 2 without its fast path may leave on the bridge, in bytes. It stands for no limit.
+/// MTU that Weave Net 2 without its fast path may leave on the bridge, in bytes. It stands for no
+/// limit.
 const UNLIMITED: u32 = 65535;
 
 /// Overlay MTU with its reason.
@@ -34,9 +36,10 @@ impl Mtu {
         }
     }
 
-    /// Returns the MTU that fits an underlay interface, given by its MTU in bytes and its name. It always allows IPv6.
+    /// Returns the MTU that fits an underlay interface, given by its MTU in bytes and its name. It
+    /// always allows IPv6.
     #[must_use]
-    pub fn auto(underlay: Option<(u32, &str)>, headers: Headers) -> Self {
+    pub fn auto(underlay: Option<(u32, &str)>, headers: SleeveHeaders) -> Self {
         let (bytes, from) = match underlay {
             Some((mtu, name)) => (overlay_mtu(mtu, headers), underlay_text(mtu, name, headers)),
             None => (overlay_mtu(1500, headers), "no underlay yet".to_owned()),
@@ -48,7 +51,8 @@ impl Mtu {
         }
     }
 
-    /// Replaces an automatic MTU by the one that running containers have, in bytes, unless that is of no use.
+    /// Replaces an automatic MTU by the one that running containers have, in bytes, unless that is
+    /// of no use.
     pub fn keep(&mut self, in_use: u32) {
         if self.auto && in_use != self.bytes && (IPV6_MIN_MTU..UNLIMITED).contains(&in_use) {
             self.reason = format!(
@@ -59,7 +63,8 @@ impl Mtu {
         }
     }
 
-    /// Returns the MTU to assume for Weave Net 2, which announces none. `--mtu` must be the same on all its hosts.
+    /// Returns the MTU to assume for Weave Net 2, which announces none. `--mtu` must be the same on
+    /// all its hosts.
     pub(crate) fn of_weave_net(&self) -> u32 {
         if self.auto { WEAVE_NET_MTU } else { self.bytes }
     }
@@ -77,10 +82,11 @@ impl Mtu {
     }
 }
 
-/// Returns the overlay MTU for an underlay MTU, both in bytes. The result leaves room for VXLAN with ESP, or for
-/// encrypted sleeve, and is a multiple of four, so that ESP needs no padding. Without encryption, the room for ESP is
-/// enough for the longer headers of IPv6, so that the MTU does not depend on the family.
-fn overlay_mtu(underlay: u32, headers: Headers) -> u32 {
+/// Returns the overlay MTU for an underlay MTU, both in bytes. The result leaves room for VXLAN
+/// with ESP, or for encrypted sleeve, and is a multiple of four, so that ESP needs no padding.
+/// Without encryption, the room for ESP is enough for the longer headers of IPv6, so that the MTU
+/// does not depend on the family.
+fn overlay_mtu(underlay: u32, headers: SleeveHeaders) -> u32 {
     let overhead = if headers.sealed {
         headers.mtu_overhead().into()
     } else {
@@ -90,7 +96,7 @@ fn overlay_mtu(underlay: u32, headers: Headers) -> u32 {
 }
 
 /// Describes the interface that determines the overlay MTU.
-fn underlay_text(mtu: u32, device: &str, headers: Headers) -> String {
+fn underlay_text(mtu: u32, device: &str, headers: SleeveHeaders) -> String {
     let ipv6_matters = headers.sealed && headers.ipv6;
     format!(
         "underlay {mtu} on {device}{}",
@@ -106,7 +112,7 @@ mod tests {
 
     #[test]
     fn an_automatic_mtu_allows_ipv6_and_yields_to_running_containers() {
-        let auto = |underlay| Mtu::auto(Some((underlay, "eth0")), Headers::default());
+        let auto = |underlay| Mtu::auto(Some((underlay, "eth0")), SleeveHeaders::default());
         assert_eq!(auto(1280).bytes(), IPV6_MIN_MTU);
         for (mut mtu, in_use, chosen) in [
             (auto(9000), 1376, 1376),
@@ -124,7 +130,7 @@ mod tests {
 
     #[test]
     fn the_overlay_mtu_leaves_room_for_the_outer_headers() {
-        let mtu = |underlay, ipv6, sealed| overlay_mtu(underlay, Headers { ipv6, sealed });
+        let mtu = |underlay, ipv6, sealed| overlay_mtu(underlay, SleeveHeaders { ipv6, sealed });
         assert_eq!(mtu(1500, false, false), 1416);
         assert_eq!(mtu(1460, false, false), 1376, "Weave Net's default");
         assert_eq!(mtu(9000, false, false), 8916);
@@ -133,7 +139,7 @@ mod tests {
         assert_eq!(mtu(1500, true, false), 1416, "the same over IPv6");
         assert!(mtu(1500, true, false) + OVERHEAD_IPV6 <= 1500);
         for sealed in [false, true] {
-            let headers = Headers { ipv6: true, sealed };
+            let headers = SleeveHeaders { ipv6: true, sealed };
             assert!(mtu(1500, true, sealed) + u32::from(headers.mtu_overhead()) <= 1500);
         }
     }

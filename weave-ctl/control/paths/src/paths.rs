@@ -1,8 +1,9 @@
-//! State machine of all peers. It passes each event to its [`Peer`], or to the adapter for Weave Net, so that an event costs
-//! time for one peer only.
+//! State machine of all peers. It passes each event to its [`WeavePeer`], or to the adapter for
+//! Weave Net, so that an event costs time for one peer only.
 //!
 //! # States
-//! The forwarding tables are *current* or *stale*: events mark them as stale, and a flush computes them.
+//! The forwarding tables are *current* or *stale*: events mark them as stale, and a flush computes
+//! them.
 //!
 //! # Invariants
 //! - The timer queue holds the next deadline of each peer.
@@ -15,7 +16,7 @@ use weave_common::{NextHop, ip_addr};
 use weave_mesh::ConnId;
 use weave_mesh::core::Mesh;
 use weave_mesh::crypto::SessionKey;
-use weave_mesh::handshake::{Dialect, Features};
+use weave_mesh::handshake::{Dialect, PeerFeatures};
 use weave_mesh::secrets::SecretSource;
 use weave_types::Now;
 use weave_types::connection::{ConnectionError, ErrorKind};
@@ -25,18 +26,18 @@ use weave_types::path_table::{PathEntry, RelayReason};
 use weave_types::socket_address::is_private;
 use weave_types::trusted::TrustedSubnets;
 
-use crate::clock::Clock;
-use crate::demand::Need;
+use crate::clock::DeadlineClock;
+use crate::demand::PathPrerequisite;
 use crate::forwarding::Forwarding;
 use crate::gatherer::CandidateGatherer;
-use crate::host::{Context, Host};
-use crate::key_exchange::Credentials;
-use crate::message::{self, Message};
+use crate::host::{LocalHostState, PathContext};
+use crate::key_exchange::ExchangeCredentials;
+use crate::message::{self, PathMessage};
 use crate::mtu::Mtu;
-use crate::peer::{self, Peer, Privacy};
+use crate::peer::{self, FramePrivacy, WeavePeer};
 use crate::sleeve::{PathEvent, SLEEVE};
-use crate::tables::Sources;
-use crate::weave_net::Adapter;
+use crate::tables::TableSources;
+use crate::weave_net::WeaveNetAdapter;
 use crate::{
     FASTDP, KernelCommand, PathInput, PathOutput, PathStatus, SessionId, SleeveCommand,
     TrafficSource, feature,
@@ -60,8 +61,8 @@ pub struct Config {
     pub has_sleeve: bool,
     /// Whether the processor has instructions for AES.
     pub has_aes: bool,
-    /// Whether the fast path is Open vSwitch, which leaves it to sleeve's threads to enforce the MTU of a pair of hosts, and to
-    /// check addresses.
+    /// Whether the fast path is Open vSwitch, which leaves it to sleeve's threads to enforce the
+    /// MTU of a pair of hosts, and to check addresses.
     pub is_open_vswitch: bool,
     /// Overlay MTU.
     pub mtu: Mtu,
@@ -89,23 +90,24 @@ pub struct NewConnection<'a> {
     /// Number that both ends derive from the handshake, and put into heartbeats (wire.md 1.6).
     pub conn_uid: u64,
     /// Features that the peer announced.
-    pub features: &'a Features,
+    pub features: &'a PeerFeatures,
     /// Whether this host dialled.
     pub outbound: bool,
     /// Whether the connection runs over a punched UDP path.
     pub is_over_udp: bool,
     pub local: IpAddr,
     pub remote: SocketAddr,
-    /// Key of the connection; `None` if the overlays are not encrypted. Only Weave Net's overlays use it.
+    /// Key of the connection; `None` if the overlays are not encrypted. Only Weave Net's overlays
+    /// use it.
     pub key: Option<SessionKey>,
 }
 
 /// Paths to all peers.
 pub struct Paths {
-    host: Host,
-    peers: BTreeMap<PeerName, Box<Peer>>,
+    host: LocalHostState,
+    peers: BTreeMap<PeerName, Box<WeavePeer>>,
     timers: BTreeSet<(Now, PeerName)>,
-    weave_net: Adapter,
+    weave_net: WeaveNetAdapter,
     forwarding: Forwarding,
     /// Connections to weave peers that cannot carry fragments.
     without_sleeve: BTreeSet<ConnId>,
@@ -118,7 +120,8 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Creates the paths of a host. `secrets` provides tokens and tickets. `discovery`: hole punching is enabled.
+    /// Creates the paths of a host. `secrets` provides tokens and tickets. `discovery`: hole
+    /// punching is enabled.
     #[must_use]
     pub fn new(now: Now, mut config: Config, secrets: SecretSource, discovery: bool) -> Self {
         let gatherer = CandidateGatherer {
@@ -128,8 +131,8 @@ impl Paths {
         };
         Self {
             forwarding: Forwarding::adopt(now, std::mem::take(&mut config.inherited)),
-            weave_net: Adapter::new(config.clone()),
-            host: Host::new(config, gatherer, secrets),
+            weave_net: WeaveNetAdapter::new(config.clone()),
+            host: LocalHostState::new(config, gatherer, secrets),
             peers: BTreeMap::new(),
             timers: BTreeSet::new(),
             without_sleeve: BTreeSet::new(),
@@ -146,7 +149,7 @@ impl Paths {
     }
 
     /// Adds what this host announces about its overlays to the features of a handshake.
-    pub fn features(&self, features: &mut Features) {
+    pub fn features(&self, features: &mut PeerFeatures) {
         features.overlays = Some(
             self.host
                 .config
@@ -171,7 +174,9 @@ impl Paths {
     /// Returns all paths to a peer. Weave Net has no such table.
     #[must_use]
     pub fn table(&self, peer: PeerName) -> Vec<PathEntry> {
-        self.reachable(peer).map(Peer::table).unwrap_or_default()
+        self.reachable(peer)
+            .map(WeavePeer::table)
+            .unwrap_or_default()
     }
 
     /// Returns why the frames for a peer go through another host; `None` if they do not.
@@ -196,7 +201,7 @@ impl Paths {
             && !has_session
     }
 
-    fn reachable(&self, peer: PeerName) -> Option<&Peer> {
+    fn reachable(&self, peer: PeerName) -> Option<&WeavePeer> {
         self.peers
             .get(&peer)
             .map(Box::as_ref)
@@ -236,12 +241,12 @@ impl Paths {
     }
 
     /// Sets what authenticates key exchanges from now on.
-    pub fn set_credentials(&mut self, credentials: Credentials) {
+    pub fn set_credentials(&mut self, credentials: ExchangeCredentials) {
         let had_host_keys = self
             .host
             .credentials
             .as_ref()
-            .is_some_and(Credentials::has_host_keys);
+            .is_some_and(ExchangeCredentials::has_host_keys);
         if credentials.has_host_keys() && !had_host_keys && !self.peers.is_empty() {
             self.has_new_host_keys = true;
             self.host.is_stale = true;
@@ -301,15 +306,16 @@ impl Paths {
         }
 
         let privacy = if is_encrypted {
-            Privacy::Encrypted
+            FramePrivacy::Encrypted
         } else {
-            Privacy::Plain
+            FramePrivacy::Plain
         };
         self.ensure(now, name, privacy);
         self.drive(now, mesh, name, |peer, cx| peer.connect(cx, &new));
     }
 
-    /// Removes a connection that has ended. An encrypted session goes on while the mesh has another route to the peer.
+    /// Removes a connection that has ended. An encrypted session goes on while the mesh has another
+    /// route to the peer.
     pub fn remove(&mut self, conn: ConnId) {
         self.host.is_stale = true;
         self.without_sleeve.remove(&conn);
@@ -326,8 +332,9 @@ impl Paths {
         }
     }
 
-    /// Keeps nothing for a peer that must not return, once its connection has been removed. `addresses` are those that it is
-    /// known to have had, by which the next hops of an earlier daemon are recognised.
+    /// Keeps nothing for a peer that must not return, once its connection has been removed.
+    /// `addresses` are those that it is known to have had, by which the next hops of an earlier
+    /// daemon are recognised.
     pub fn evict(&mut self, peer: PeerName, addresses: &[SocketAddr]) {
         self.forwarding.forget_next_hops(|hop| {
             addresses
@@ -340,8 +347,9 @@ impl Paths {
         self.has_evicted = true;
     }
 
-    /// Keeps only those next hops of an earlier daemon whose peers this one knows. Any other may belong to a peer that was
-    /// evicted after that daemon's end, whose address need not have been saved.
+    /// Keeps only those next hops of an earlier daemon whose peers this one knows. Any other may
+    /// belong to a peer that was evicted after that daemon's end, whose address need not have been
+    /// saved.
     pub fn distrust_inherited(&mut self) {
         self.distrusts_inherited = true;
         self.host.is_stale = true;
@@ -360,9 +368,9 @@ impl Paths {
     }
 
     /// Handles a unicast of a peer that is in the topology.
-    pub fn on_message(&mut self, now: Now, mesh: &Mesh, from: PeerName, message: Message) {
+    pub fn on_message(&mut self, now: Now, mesh: &Mesh, from: PeerName, message: PathMessage) {
         if self.host.config.is_encrypted && from != self.host.config.name {
-            self.ensure(now, from, Privacy::Encrypted);
+            self.ensure(now, from, FramePrivacy::Encrypted);
             let is_routed = self.is_routed(mesh, from);
             self.drive(now, mesh, from, |peer, cx| {
                 if is_routed {
@@ -373,13 +381,14 @@ impl Paths {
         }
     }
 
-    /// Handles a control message of an overlay, given by its index and tag, that arrived on a connection.
+    /// Handles a control message of an overlay, given by its index and tag, that arrived on a
+    /// connection.
     pub fn on_control(&mut self, now: Now, mesh: &Mesh, conn: ConnId, kind: (u8, u8), data: &[u8]) {
         if self.weave_net.has(conn) {
             self.with_weave_net(|adapter| adapter.on_control(now, mesh, conn, kind, data));
         } else if kind == message::CONTROL
             && let Some(name) = self.owner(SessionId::Connection(conn))
-            && let Some(message) = Message::decode(data)
+            && let Some(message) = PathMessage::decode(data)
         {
             self.drive(now, mesh, name, |peer, cx| peer.on_control(cx, message));
         }
@@ -439,14 +448,15 @@ impl Paths {
                 .iter()
                 .any(|address| config.trusted_subnets.contains(address.ip()));
         if may_be_plain && mesh.connection_to(name).is_some() {
-            // Floods would keep every connection of their tree. If this one is closed, the next frame has it dialled again.
+            // Floods would keep every connection of their tree. If this one is closed, the next
+            // frame has it dialled again.
             return;
         }
 
         let need = if may_be_plain {
-            Need::Connection
+            PathPrerequisite::Connection
         } else {
-            Need::Session
+            PathPrerequisite::Session
         };
         self.host.demand.insert(now, name, need);
         self.host.is_stale |= mesh.is_partial();
@@ -519,7 +529,7 @@ impl Paths {
         }
 
         if std::mem::take(&mut self.has_new_host_keys) {
-            self.drive_all(now, mesh, Peer::reauthenticate);
+            self.drive_all(now, mesh, WeavePeer::reauthenticate);
         }
         self.gather_addresses(now, mesh);
         self.follow_topology(now, mesh);
@@ -532,7 +542,7 @@ impl Paths {
         let floods = mesh.broadcast_routes();
         let reachable = self.peers.iter().filter(|(_, peer)| peer.is_reachable());
         let adjacencies = reachable.map(|(name, peer)| (*name, peer.adjacency.clone()));
-        let sources = Sources {
+        let sources = TableSources {
             host: &self.host,
             mesh,
             adjacencies: adjacencies.chain(self.weave_net.adjacencies()).collect(),
@@ -540,7 +550,8 @@ impl Paths {
         let view = sources.view(floods);
         let tables = sources.sleeve_tables(&view);
 
-        // Sleeve needs the new tables before a probe through a new relay, and the sessions before the tables. Queued relayed probes therefore move behind the tables.
+        // Sleeve needs the new tables before a probe through a new relay, and the sessions before
+        // the tables. Queued relayed probes therefore move behind the tables.
         let relayed_probes: Vec<_> = self
             .host
             .out
@@ -566,7 +577,8 @@ impl Paths {
         }
     }
 
-    /// Asks neighbours for this host's public address. Behind a cloud's 1:1 NAT they see it only at their own public ones.
+    /// Asks neighbours for this host's public address. Behind a cloud's 1:1 NAT they see it only at
+    /// their own public ones.
     fn seek_public_address(&mut self, now: Now, mesh: &Mesh) {
         let observers: Vec<_> = self
             .peers
@@ -586,7 +598,8 @@ impl Paths {
         }
     }
 
-    /// Collects how the neighbours see this host. A new public address ends the pauses of hole punching.
+    /// Collects how the neighbours see this host. A new public address ends the pauses of hole
+    /// punching.
     fn gather_addresses(&mut self, now: Now, mesh: &Mesh) {
         let gatherer = &mut self.host.gatherer;
         let before: BTreeSet<_> = gatherer.translated().map(|mapped| mapped.ip()).collect();
@@ -610,7 +623,8 @@ impl Paths {
         self.host.is_end_to_end && mesh.unicast_next_hop(peer).is_some()
     }
 
-    /// Gives a session to each peer that the mesh reaches and that needs one, and ends those of unreachable peers.
+    /// Gives a session to each peer that the mesh reaches and that needs one, and ends those of
+    /// unreachable peers.
     fn follow_topology(&mut self, now: Now, mesh: &Mesh) {
         if self.host.is_end_to_end {
             for (to, via) in mesh
@@ -618,7 +632,7 @@ impl Paths {
                 .filter_map(|(to, via)| Some((to, via?)))
             {
                 if to != via && self.host.wants_session(mesh, to) {
-                    self.ensure(now, to, Privacy::Encrypted);
+                    self.ensure(now, to, FramePrivacy::Encrypted);
                 }
             }
         }
@@ -645,11 +659,11 @@ impl Paths {
         self.host.owners.get(&id).copied()
     }
 
-    fn ensure(&mut self, now: Now, name: PeerName, privacy: Privacy) {
+    fn ensure(&mut self, now: Now, name: PeerName, privacy: FramePrivacy) {
         let own_name = self.host.config.name;
         self.peers
             .entry(name)
-            .or_insert_with(|| Box::new(Peer::new(now, own_name, name, privacy)));
+            .or_insert_with(|| Box::new(WeavePeer::new(now, own_name, name, privacy)));
     }
 
     fn forget(&mut self, name: PeerName) {
@@ -668,14 +682,14 @@ impl Paths {
         now: Now,
         mesh: &Mesh,
         name: PeerName,
-        event: impl FnOnce(&mut Peer, &mut Context<'_>),
+        event: impl FnOnce(&mut WeavePeer, &mut PathContext<'_>),
     ) {
         let Some(peer) = self.peers.get_mut(&name) else {
             return;
         };
 
-        let mut cx = Context {
-            clock: Clock::new(now),
+        let mut cx = PathContext {
+            clock: DeadlineClock::new(now),
             mesh,
             host: &mut self.host,
         };
@@ -696,14 +710,19 @@ impl Paths {
         self.timers.extend(peer.deadline.map(|at| (at, name)));
     }
 
-    fn drive_all(&mut self, now: Now, mesh: &Mesh, event: impl Fn(&mut Peer, &mut Context<'_>)) {
+    fn drive_all(
+        &mut self,
+        now: Now,
+        mesh: &Mesh,
+        event: impl Fn(&mut WeavePeer, &mut PathContext<'_>),
+    ) {
         let names: Vec<_> = self.peers.keys().copied().collect();
         for name in names {
             self.drive(now, mesh, name, &event);
         }
     }
 
-    fn with_weave_net(&mut self, event: impl FnOnce(&mut Adapter)) {
+    fn with_weave_net(&mut self, event: impl FnOnce(&mut WeaveNetAdapter)) {
         event(&mut self.weave_net);
         self.host.out.extend(self.weave_net.take_outputs());
         self.host.is_stale |= self.weave_net.take_changed();

@@ -1,8 +1,8 @@
 //! The choice among working paths (docs/reference/underlays.md). Pure.
 //!
-//! The order of the transports decides, unless measurements show that another route is clearly better. Noise must not move
-//! traffic, so the challenger is judged by its typical figures and the incumbent by its best, and each such move doubles the
-//! pause before the next.
+//! The order of the transports decides, unless measurements show that another route is clearly
+//! better. Noise must not move traffic, so the challenger is judged by its typical figures and the
+//! incumbent by its best, and each such move doubles the pause before the next.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use weave_types::Now;
 
 use crate::prober::PathId;
-use crate::prober::quality::{MIN_OUTCOMES, Quality};
+use crate::prober::quality::{MIN_OUTCOMES, PathQuality};
 
 /// Gain in round trip below which a change of route is not worth while.
 pub(crate) const MARGIN: Duration = Duration::from_millis(5);
@@ -24,15 +24,15 @@ const MAX_HOLD: Duration = Duration::from_secs(600);
 
 /// Path that may be chosen.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Contender<'a> {
+pub(crate) struct PathContender<'a> {
     pub(crate) id: PathId,
     /// Address of the peer; `None` through a relay.
     pub(crate) address: Option<IpAddr>,
     pub(crate) is_suspect: bool,
-    pub(crate) quality: &'a Quality,
+    pub(crate) quality: &'a PathQuality,
 }
 
-impl Contender<'_> {
+impl PathContender<'_> {
     fn shares_route_with(&self, other: &Self) -> bool {
         self.address.is_some() && self.address == other.address
     }
@@ -76,7 +76,7 @@ impl Contender<'_> {
 
 /// Path that has been chosen for one purpose.
 #[derive(Debug, Default)]
-pub(crate) struct Choice {
+pub(crate) struct PathChoice {
     current: Option<PathId>,
     /// Whether measurements have overruled the order of the transports.
     is_overruled: bool,
@@ -84,9 +84,9 @@ pub(crate) struct Choice {
     hold: Duration,
 }
 
-impl Choice {
+impl PathChoice {
     /// Returns the path to use from now on.
-    pub(crate) fn rank(&mut self, now: Now, contenders: &[Contender<'_>]) -> Option<PathId> {
+    pub(crate) fn rank(&mut self, now: Now, contenders: &[PathContender<'_>]) -> Option<PathId> {
         let mut ordered = contenders.to_vec();
         ordered.sort_by_key(|path| (path.is_suspect, path.id.transport(), path.cost()));
 
@@ -141,8 +141,8 @@ mod tests {
     const PREFERRED: PathId = PathId::Vxlan;
     const OTHER: PathId = PathId::Tcp;
 
-    fn measured(from_second: u64, millis: u64) -> Quality {
-        let mut quality = Quality::default();
+    fn measured(from_second: u64, millis: u64) -> PathQuality {
+        let mut quality = PathQuality::default();
         for second in from_second..from_second + 8 {
             quality.record_reply(Duration::from_secs(second), Duration::from_millis(millis));
         }
@@ -150,17 +150,18 @@ mod tests {
     }
 
     fn rank(
-        choice: &mut Choice,
+        choice: &mut PathChoice,
         second: u64,
-        preferred: &Quality,
-        other: &Quality,
+        preferred: &PathQuality,
+        other: &PathQuality,
     ) -> Option<PathId> {
-        let contenders = [(PREFERRED, preferred), (OTHER, other)].map(|(id, quality)| Contender {
-            id,
-            address: None,
-            is_suspect: false,
-            quality,
-        });
+        let contenders =
+            [(PREFERRED, preferred), (OTHER, other)].map(|(id, quality)| PathContender {
+                id,
+                address: None,
+                is_suspect: false,
+                quality,
+            });
         choice.rank(Duration::from_secs(second), &contenders);
         choice.rank(Duration::from_secs(second), &contenders)
     }
@@ -168,7 +169,7 @@ mod tests {
     #[test]
     fn a_full_queue_is_not_compared_with_old_measurements() {
         let chosen = rank(
-            &mut Choice::default(),
+            &mut PathChoice::default(),
             108,
             &measured(100, 1500),
             &measured(0, 1),
@@ -178,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_route_that_was_left_needs_fresh_measurements_and_a_pause() {
-        let choice = &mut Choice::default();
+        let choice = &mut PathChoice::default();
         assert_eq!(
             rank(choice, 8, &measured(0, 200), &measured(0, 10)),
             Some(OTHER)

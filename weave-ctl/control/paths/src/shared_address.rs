@@ -1,15 +1,15 @@
-//! Neighbours that share an address, as behind NAT. A VXLAN packet shows only the address of the neighbour that sent it,
-//! unless it arrives in an ESP tunnel with a slot.
+//! Neighbours that share an address, as behind NAT. A VXLAN packet shows only the address of the
+//! neighbour that sent it, unless it arrives in an ESP tunnel with a slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::{Ipv6, NextHop};
 
-use crate::forwarding::Tables;
+use crate::forwarding::ForwardingTables;
 
-/// Attributes the packets from each address to the neighbour whose fast path is in use. If there are several, which
-/// needs a port for each, one of them stands for all.
-pub(crate) fn tell_apart(tables: &mut Tables) {
+/// Attributes the packets from each address to the neighbour whose fast path is in use. If there
+/// are several, which needs a port for each, one of them stands for all.
+pub(crate) fn tell_apart(tables: &mut ForwardingTables) {
     let mut at_address = BTreeMap::<Ipv6, BTreeSet<u32>>::new();
     for hop in tables.peers.values().filter(|hop| is_by_address(hop)) {
         at_address.entry(hop.remote_ip).or_default().insert(hop.via);
@@ -37,7 +37,8 @@ pub(crate) fn tell_apart(tables: &mut Tables) {
     }
 }
 
-/// Returns whether a hop uses the fast path without a tunnel, so that only its address identifies it.
+/// Returns whether a hop uses the fast path without a tunnel, so that only its address identifies
+/// it.
 fn is_by_address(hop: &NextHop) -> bool {
     hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE && hop.tunnel == 0
 }

@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use weave_mesh::core::Mesh;
-use weave_mesh::routes::Tree;
+use weave_mesh::routes::BroadcastTree;
 use weave_types::name::PeerName;
 
 use crate::SessionId;
 use crate::adjacency::Adjacency;
-use crate::forwarding::{Overlay, View};
-use crate::host::Host;
-use crate::sleeve::{FloodTree, NextHop, Tables};
+use crate::forwarding::{ForwardingView, Overlay};
+use crate::host::LocalHostState;
+use crate::sleeve::{FloodTree, NextHop, SleeveTables};
 
 /// Input from which the tables are computed.
-pub(crate) struct Sources<'a> {
-    pub(crate) host: &'a Host,
+pub(crate) struct TableSources<'a> {
+    pub(crate) host: &'a LocalHostState,
     pub(crate) mesh: &'a Mesh,
     pub(crate) adjacencies: BTreeMap<PeerName, Adjacency>,
 }
 
-impl Sources<'_> {
+impl TableSources<'_> {
     fn by_name<T>(&self, value: impl Fn(&Adjacency) -> Option<T>) -> BTreeMap<PeerName, T> {
         self.adjacencies
             .iter()
@@ -28,8 +28,9 @@ impl Sources<'_> {
             .collect()
     }
 
-    /// Returns the snapshot of peers, routes and paths. `floods` are the spanning trees for broadcast, by origin.
-    pub(crate) fn view(&self, floods: BTreeMap<PeerName, Tree>) -> View {
+    /// Returns the snapshot of peers, routes and paths. `floods` are the spanning trees for
+    /// broadcast, by origin.
+    pub(crate) fn view(&self, floods: BTreeMap<PeerName, BroadcastTree>) -> ForwardingView {
         let mesh = self.mesh;
         let own = self.host.config.name;
         let numbered = mesh
@@ -37,13 +38,13 @@ impl Sources<'_> {
             .filter(|peer| peer.name != own)
             .filter_map(|peer| Some((peer.name, mesh.short_id_of(peer.name)?)));
 
-        // The record of an orphan still lists a connection to this host that has ended. Most likely its daemon is dead,
-        // while its kernel still forwards.
+        // The record of an orphan still lists a connection to this host that has ended. Most likely
+        // its daemon is dead, while its kernel still forwards.
         let orphans = mesh.peers().filter(|peer| {
             peer.is_established_with(own) && mesh.connection_to(peer.name).is_none()
         });
 
-        let mut view = View {
+        let mut view = ForwardingView {
             own_id: mesh.short_id_of(own).map_or(0, |id| id.get().into()),
             own_name: Some(own),
             peers: numbered.collect(),
@@ -69,7 +70,8 @@ impl Sources<'_> {
             if !mesh.is_partial() {
                 self.flood_directly(&mut view);
             }
-            // Each peer is a next hop of its own, so that no host passes on a unicast that it can read.
+            // Each peer is a next hop of its own, so that no host passes on a unicast that it can
+            // read.
             for (to, via) in &mut view.routes {
                 *via = *to;
             }
@@ -86,8 +88,9 @@ impl Sources<'_> {
         view
     }
 
-    /// Returns the peers that have no path yet, and those whose frames a neighbour would relay without need.
-    fn on_demand(&self, view: &View) -> BTreeSet<PeerName> {
+    /// Returns the peers that have no path yet, and those whose frames a neighbour would relay
+    /// without need.
+    fn on_demand(&self, view: &ForwardingView) -> BTreeSet<PeerName> {
         let mut peers = BTreeSet::new();
         for (to, via) in &view.routes {
             let avoids_relay = to != via && !self.host.demand.may_relay(*to);
@@ -99,7 +102,7 @@ impl Sources<'_> {
     }
 
     /// Has each host send its floods to all peers itself, so that relays cannot read them.
-    fn flood_directly(&self, view: &mut View) {
+    fn flood_directly(&self, view: &mut ForwardingView) {
         let mut reached: Vec<_> = view
             .routes
             .iter()
@@ -112,7 +115,7 @@ impl Sources<'_> {
             if *origin == self.host.config.name {
                 tree.to.append(&mut reached)
             } else {
-                *tree = Tree {
+                *tree = BroadcastTree {
                     from: Some(*origin),
                     to: Vec::new(),
                 }
@@ -120,7 +123,8 @@ impl Sources<'_> {
         }
     }
 
-    /// Returns the session in which fragments for a peer leave: that of its selected path, or else of the mesh's route.
+    /// Returns the session in which fragments for a peer leave: that of its selected path, or else
+    /// of the mesh's route.
     fn session_towards(&self, peer: PeerName) -> Option<SessionId> {
         let selected = self
             .adjacencies
@@ -137,7 +141,7 @@ impl Sources<'_> {
     }
 
     /// Returns the forwarding tables of sleeve.
-    pub(crate) fn sleeve_tables(&self, view: &View) -> Tables {
+    pub(crate) fn sleeve_tables(&self, view: &ForwardingView) -> SleeveTables {
         let own = self
             .mesh
             .short_id_of(self.host.config.name)
@@ -162,7 +166,7 @@ impl Sources<'_> {
             .peers()
             .filter_map(|peer| Some((peer.name, self.session_towards(peer.name)?)));
 
-        Tables {
+        SleeveTables {
             mtu: self.host.mtu(),
             by_id: ids.iter().map(|(name, id)| (*id, *name)).collect(),
             ids,
@@ -186,7 +190,7 @@ impl Sources<'_> {
 }
 
 /// Returns a broadcast tree with its next hops. Neighbours without a next hop are left out.
-fn flood_tree(tree: &Tree, hops: &BTreeMap<PeerName, NextHop>) -> FloodTree {
+fn flood_tree(tree: &BroadcastTree, hops: &BTreeMap<PeerName, NextHop>) -> FloodTree {
     FloodTree {
         from: tree.from,
         hops: tree

@@ -1,14 +1,14 @@
-//! Authority over records in a cluster with host keys (wire.md 13.6): admins publish documents, and each member the labels of
-//! its own containers.
+//! Authority over records in a cluster with host keys (wire.md 13.6): admins publish documents, and
+//! each member the labels of its own containers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use weave_membership::roster::{Credentials, Digest, PublicKey, Purpose, Roster};
+use weave_membership::roster::{Credentials, Digest, PublicKey, Roster, SignaturePurpose};
 
-use crate::records::{Entry, Records};
+use crate::records::{CheckedRecord, PolicyRecords};
 
-impl Entry {
+impl CheckedRecord {
     fn digest(&self) -> Digest {
         Digest::hash_of(self.line.as_bytes())
     }
@@ -44,7 +44,7 @@ impl Entry {
     }
 }
 
-impl Records {
+impl PolicyRecords {
     /// Returns the roster, if it decides whose records count.
     #[must_use]
     pub fn locked(&self) -> Option<&Roster> {
@@ -64,7 +64,7 @@ impl Records {
         Some(self.credentials.as_ref()?.key.public())
     }
 
-    pub(crate) fn is_authorised(&self, entry: &Entry) -> bool {
+    pub(crate) fn is_authorised(&self, entry: &CheckedRecord) -> bool {
         self.locked().is_none_or(|roster| {
             // A revoked host goes on enforcing the policies between its own containers.
             let own_key = self.own_key();
@@ -79,12 +79,12 @@ impl Records {
         })
     }
 
-    /// Returns the records of one document, without those of files on hosts that can no longer change them, once an admin has
-    /// published a later one.
+    /// Returns the records of one document, without those of files on hosts that can no longer
+    /// change them, once an admin has published a later one.
     pub(crate) fn without_orphans<'a>(
         &'a self,
         keys: impl IntoIterator<Item = &'a u64>,
-    ) -> Vec<&'a Entry> {
+    ) -> Vec<&'a CheckedRecord> {
         let mut entries: Vec<_> = keys
             .into_iter()
             .filter_map(|key| self.entries.get(key))
@@ -100,17 +100,19 @@ impl Records {
         entries
     }
 
-    /// Follows a change of the roster, and removes the records that no longer count. Returns whether other hosts may have
-    /// records that this one lacks now: those that the removed ones had replaced, and those that were refused.
+    /// Follows a change of the roster, and removes the records that no longer count. Returns
+    /// whether other hosts may have records that this one lacks now: those that the removed ones
+    /// had replaced, and those that were refused.
     pub fn set_credentials(&mut self, credentials: Arc<Credentials>) -> bool {
         self.credentials = Some(Arc::clone(&credentials));
 
-        // Contested documents stay. Otherwise a revoked admin could revoke the other admin in turn, void its policies, and so open the cluster.
+        // Contested documents stay. Otherwise a revoked admin could revoke the other admin in turn,
+        // void its policies, and so open the cluster.
         let void: Vec<_> = self
             .entries
             .values()
             .filter(|entry| !self.is_authorised(entry) && !entry.is_contested(&credentials.roster))
-            .map(Entry::key)
+            .map(CheckedRecord::key)
             .collect();
 
         for key in &void {
@@ -121,7 +123,11 @@ impl Records {
             let adopted = unsigned.and_then(|entry| {
                 let mut record: serde_json::Value = entry.line.parse().ok()?;
                 *record.get_mut("origin")? = serde_json::json!(self.own);
-                Entry::decode(&credentials.key.sign(Purpose::Policy, &record), u64::MAX).ok()
+                CheckedRecord::decode(
+                    &credentials.key.sign(SignaturePurpose::Policy, &record),
+                    u64::MAX,
+                )
+                .ok()
             });
 
             self.set(*key, None);
@@ -139,7 +145,7 @@ impl Records {
         self.entries
             .values()
             .filter(|entry| entry.signer == Some(key) && !entry.describes_host())
-            .map(Entry::digest)
+            .map(CheckedRecord::digest)
             .collect()
     }
 
@@ -149,7 +155,7 @@ impl Records {
         self.entries
             .values()
             .filter(|entry| !entry.is_signed_rightly(roster))
-            .map(Entry::digest)
+            .map(CheckedRecord::digest)
             .collect()
     }
 }

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use weave_membership::roster::{
-    Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement,
+    Applicant, Credentials, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose,
 };
+use weave_mesh::records::OriginStanding;
 use weave_mesh::records::Provenance;
-use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
 
-use crate::records::{Endpoint, Entry, Records};
+use crate::records::{CheckedRecord, Endpoint, PolicyRecords};
 use crate::workload::Workload;
 use crate::yaml;
 
@@ -35,7 +35,7 @@ fn applicant(number: u8) -> Applicant {
 
 /// Returns the record in which the admin admits a host as a member.
 fn admit_member(number: u8) -> String {
-    let statement = Statement::Admit {
+    let statement = RosterStatement::Admit {
         ephemeral: None,
         grants: Default::default(),
         key: secret(number).public(),
@@ -43,7 +43,7 @@ fn admit_member(number: u8) -> String {
         admin: false,
         token: None,
     };
-    secret(ADMIN).sign(Purpose::Roster, &statement)
+    secret(ADMIN).sign(SignaturePurpose::Roster, &statement)
 }
 
 /// Returns a roster in which the member and the observer are the only other hosts.
@@ -63,9 +63,10 @@ fn roster(is_locked: bool) -> Roster {
         .unwrap()
 }
 
-/// Returns the records of a host that calls itself `origin`, signs with the key `signer`, and obeys no rule.
-fn publisher(origin: u8, signer: Option<u8>) -> Records {
-    let mut records = Records::restore(name(origin), 1, [].into_iter());
+/// Returns the records of a host that calls itself `origin`, signs with the key `signer`, and obeys
+/// no rule.
+fn publisher(origin: u8, signer: Option<u8>) -> PolicyRecords {
+    let mut records = PolicyRecords::restore(name(origin), 1, [].into_iter());
     if let Some(signer) = signer {
         records.set_credentials(Arc::new(Credentials::new(secret(signer), roster(false))));
     }
@@ -73,19 +74,19 @@ fn publisher(origin: u8, signer: Option<u8>) -> Records {
 }
 
 /// Returns an observer that has been sent all these records.
-fn observe(sent: &Records) -> Records {
-    let mut records = Records::restore(name(OBSERVER), 1, [].into_iter());
+fn observe(sent: &PolicyRecords) -> PolicyRecords {
+    let mut records = PolicyRecords::restore(name(OBSERVER), 1, [].into_iter());
     records.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), roster(true))));
     for entry in sent.entries.values() {
         let _may_be_refused = records.merge(
-            Entry::decode(&entry.line, 1).unwrap(),
+            CheckedRecord::decode(&entry.line, 1).unwrap(),
             Provenance::FirstHand,
         );
     }
     records
 }
 
-fn apply(records: &mut Records) {
+fn apply(records: &mut PolicyRecords) {
     let text = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p}, spec: {podSelector: {}}}";
     records.apply(1, yaml::parse("p", text).unwrap()).unwrap();
 }
@@ -144,7 +145,7 @@ fn labels_count_only_from_their_host_and_for_its_own_addresses() {
         let received = observe(&sent);
         let credible = received.credible_endpoints(
             1,
-            |_| Standing::Present,
+            |_| OriginStanding::Present,
             (|_| None, Some(&allowed)),
             |_| true,
         );
@@ -171,7 +172,7 @@ fn the_creator_keeps_its_earlier_policies() {
 }
 
 fn directory(
-    records: &mut Records,
+    records: &mut PolicyRecords,
     now: u64,
     has_file: bool,
 ) -> Result<(), crate::error::PolicyError> {
@@ -185,10 +186,10 @@ fn directory(
     records.set_directory(now, &file.into_iter().collect())
 }
 
-fn copy(from: &Records, to: &mut Records) {
+fn copy(from: &PolicyRecords, to: &mut PolicyRecords) {
     for entry in from.entries.values() {
         to.merge(
-            Entry::decode(&entry.line, u64::MAX).unwrap(),
+            CheckedRecord::decode(&entry.line, u64::MAX).unwrap(),
             Provenance::FirstHand,
         )
         .unwrap();
@@ -202,8 +203,8 @@ fn a_file_that_has_moved_to_an_admin_leaves_no_policy_behind() {
     directory(&mut member, 1, true).unwrap();
 
     let lock = secret(ADMIN).sign(
-        Purpose::Roster,
-        &Statement::Lock {
+        SignaturePurpose::Roster,
+        &RosterStatement::Lock {
             keeps: member.unauthorised(&roster(false)),
         },
     );
@@ -226,7 +227,7 @@ fn an_answer_to_a_revocation_removes_no_policy() {
     apply(&mut sent);
     let mut observer = observe(&sent);
 
-    let sign = |by, statement| secret(by).sign(Purpose::Roster, &statement);
+    let sign = |by, statement| secret(by).sign(SignaturePurpose::Roster, &statement);
     let key = secret(MEMBER).public();
     let host = Applicant {
         name: name(MEMBER),
@@ -235,7 +236,7 @@ fn an_answer_to_a_revocation_removes_no_policy() {
     let lines = [
         sign(
             0,
-            Statement::Admit {
+            RosterStatement::Admit {
                 ephemeral: None,
                 grants: Default::default(),
                 key,
@@ -246,14 +247,14 @@ fn an_answer_to_a_revocation_removes_no_policy() {
         ),
         sign(
             ADMIN,
-            Statement::Revoke {
+            RosterStatement::Revoke {
                 key,
                 keeps: [].into(),
             },
         ),
         sign(
             MEMBER,
-            Statement::Revoke {
+            RosterStatement::Revoke {
                 key: secret(ADMIN).public(),
                 keeps: roster(true)
                     .chain(secret(OBSERVER).public())

@@ -6,16 +6,17 @@ use std::net::{IpAddr, Ipv6Addr};
 use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
 
-/// Addresses with a common prefix. When blocks are sorted, each comes directly before the blocks inside it.
+/// Addresses with a common prefix. When blocks are sorted, each comes directly before the blocks
+/// inside it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Block {
+pub struct AddressBlock {
     /// First address.
     pub start: u128,
     /// Prefix length in bits, 96 more than usual for IPv4.
     pub len: u8,
 }
 
-impl Block {
+impl AddressBlock {
     /// All IPv4 addresses.
     pub(crate) const IPV4: Self = Self {
         start: 0xffff << 32,
@@ -71,21 +72,21 @@ impl Block {
     }
 }
 
-impl From<IpAddr> for Block {
+impl From<IpAddr> for AddressBlock {
     fn from(ip: IpAddr) -> Self {
         let start = u128::from_be_bytes(weave_common::ip_bytes(weave_common::host_ip(ip)));
         Self { start, len: 128 }
     }
 }
 
-impl From<IpNetwork> for Block {
+impl From<IpNetwork> for AddressBlock {
     fn from(network: IpNetwork) -> Self {
         let len = network.prefix() + if network.is_ipv4() { Self::IPV4.len } else { 0 };
         Self::from(network.ip()).widen(len)
     }
 }
 
-impl fmt::Display for Block {
+impl fmt::Display for AddressBlock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let len = self.len - if self.is_ipv4() { Self::IPV4.len } else { 0 };
         write!(f, "{}/{len}", Ipv6Addr::from(self.start).to_canonical())

@@ -1,8 +1,9 @@
-//! Policy compiler: translates a snapshot of policies and containers ([`World`]) into the contents of the BPF maps.
+//! Policy compiler: translates a snapshot of policies and containers ([`World`]) into the contents
+//! of the BPF maps.
 //!
-//! Addresses that no rule tells apart share an identity, and containers that the same documents select share a rule
-//! set. The order of rules is resolved here, so that the kernel needs at most two look-ups however many rules there
-//! are.
+//! Addresses that no rule tells apart share an identity, and containers that the same documents
+//! select share a rule set. The order of rules is resolved here, so that the kernel needs at most
+//! two look-ups however many rules there are.
 
 mod identities;
 mod numbering;
@@ -16,33 +17,37 @@ use weave_common::policy::{AddressIdentity, MAX_ADDRESSES, MAX_RULES, PortRules,
 use weave_mesh::reconcile::hash;
 
 use crate::Direction;
-use crate::block::Block;
-use crate::document::{Action, DocumentId, Peer, Tier};
+use crate::block::AddressBlock;
+use crate::document::{DocumentId, PolicyAction, RulePeer, Tier};
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet, RuleSetKey};
 use crate::workload::Port;
-use crate::world::{Remote, World};
-use identities::{Criteria, Identities, IdentityProperties};
+use crate::world::{RemoteEnd, World};
+use identities::{Identities, IdentityCriteria, IdentityProperties};
 use numbering::Numbering;
-use ranges::Decisions;
+use ranges::PortDecisions;
 
-/// Contents of one bank of the BPF maps. The maps have two banks: one is in use while the other is written.
+/// Contents of one bank of the BPF maps. The maps have two banks: one is in use while the other is
+/// written.
 #[derive(Debug, Default, PartialEq)]
-pub struct Tables {
-    /// Rule sets by the interface index of a port. Ports of containers with unknown labels are missing.
+pub struct PolicyTables {
+    /// Rule sets by the interface index of a port. Ports of containers with unknown labels are
+    /// missing.
     pub ports: BTreeMap<u32, PortRules>,
-    pub addresses: BTreeMap<Block, AddressIdentity>,
+    pub addresses: BTreeMap<AddressBlock, AddressIdentity>,
     pub verdicts: BTreeMap<PortPrefix, Verdict>,
     /// Names of the rules, by [`Verdict::rule`].
     pub rules: BTreeMap<u32, RuleName>,
-    /// Interface indices of the ports whose rules do not fit, and which are closed in that direction.
+    /// Interface indices of the ports whose rules do not fit, and which are closed in that
+    /// direction.
     pub too_large: BTreeSet<u32>,
 }
 
-/// Changes of [`Tables::addresses`]; `None` removes an entry.
-pub type AddressChanges = Vec<(Block, Option<AddressIdentity>)>;
+/// Changes of [`PolicyTables::addresses`]; `None` removes an entry.
+pub type AddressChanges = Vec<(AddressBlock, Option<AddressIdentity>)>;
 type Verdicts = BTreeMap<PortPrefix, Verdict>;
 
-/// Maximum number of entries of one rule set, which bounds the time that a tenant's policies can take.
+/// Maximum number of entries of one rule set, which bounds the time that a tenant's policies can
+/// take.
 pub const MAX_SET_ENTRIES: usize = MAX_RULES as usize / 4;
 /// Maximum number of entries of all rule sets. The rest is for those that are closed.
 const MAX_ENTRIES: usize = MAX_RULES as usize - 2 * MAX_SOURCES as usize;
@@ -72,22 +77,24 @@ pub struct RuleName {
 /// A rule set has more than [`MAX_SET_ENTRIES`].
 struct TooLarge;
 
-/// Compiler. It keeps the numbers of identities and rule sets, so that a small change touches few entries.
+/// Compiler. It keeps the numbers of identities and rule sets, so that a small change touches few
+/// entries.
 #[derive(Default)]
-pub struct Compiler {
+pub struct PolicyCompiler {
     identities: Numbering<IdentityProperties>,
     rule_sets: Numbering<RuleSetKey>,
     /// Criteria of the latest compilation.
-    criteria: Criteria,
+    criteria: IdentityCriteria,
 }
 
-impl Compiler {
-    /// Returns what has to change in the `tables` of the latest compilation, which were compiled from `earlier`. Returns `None` unless
-    /// only containers of other hosts have come, gone or changed, and each of them falls under an existing identity.
+impl PolicyCompiler {
+    /// Returns what has to change in the `tables` of the latest compilation, which were compiled
+    /// from `earlier`. Returns `None` unless only containers of other hosts have come, gone or
+    /// changed, and each of them falls under an existing identity.
     #[must_use]
     pub fn changes(
         &self,
-        tables: &Tables,
+        tables: &PolicyTables,
         earlier: &World,
         world: &World,
     ) -> Option<AddressChanges> {
@@ -103,12 +110,13 @@ impl Compiler {
             .collect()
     }
 
-    /// Returns the new entry of one address, or `None` if the address needs an identity that does not exist yet.
+    /// Returns the new entry of one address, or `None` if the address needs an identity that does
+    /// not exist yet.
     fn address_change(
         &self,
         world: &World,
         address: std::net::IpAddr,
-    ) -> Option<(Block, Option<AddressIdentity>)> {
+    ) -> Option<(AddressBlock, Option<AddressIdentity>)> {
         let remote = world.remote(address);
         let is_known =
             world.holders.contains_key(&address) || remote.node.is_some() || remote.is_host;
@@ -122,11 +130,11 @@ impl Compiler {
     }
 
     /// Translates a world. If the rules do not fit into the maps, the largest rule sets are closed.
-    pub fn compile(&mut self, world: &World) -> Tables {
+    pub fn compile(&mut self, world: &World) -> PolicyTables {
         self.identities.begin_round();
         self.rule_sets.begin_round();
 
-        let mut tables = Tables::default();
+        let mut tables = PolicyTables::default();
         let mut sets = BTreeMap::new();
         let mut by_labels = HashMap::new();
         for (ifindex, port) in &world.ports {
@@ -173,7 +181,7 @@ impl Compiler {
                 .sum::<usize>()
         });
 
-        self.criteria = Criteria::default();
+        self.criteria = IdentityCriteria::default();
         let fits: Vec<_> = sets
             .iter()
             .map(|(_, set)| self.criteria.add(set, MAX_BLOCKS))
@@ -199,8 +207,8 @@ impl Compiler {
         }
 
         tables.addresses = identities.addresses;
-        // Link-local addresses are treated like unreadable frames. Otherwise a container could use its link-local
-        // address to escape a rule that denies it by its labels.
+        // Link-local addresses are treated like unreadable frames. Otherwise a container could use
+        // its link-local address to escape a rule that denies it by its labels.
         let unreadable = AddressIdentity {
             identity: AddressIdentity::UNREADABLE,
             owner: 0,
@@ -208,7 +216,7 @@ impl Compiler {
 
         tables
             .addresses
-            .entry(Block::LINK_LOCAL)
+            .entry(AddressBlock::LINK_LOCAL)
             .or_insert(unreadable);
 
         tables
@@ -225,9 +233,9 @@ impl Compiler {
     }
 }
 
-impl Tables {
-    /// Returns the verdicts that differ from those of the tables once `names` have led a container to an address. Each has
-    /// its first port and the length of its prefix, as in [`PortPrefix`].
+impl PolicyTables {
+    /// Returns the verdicts that differ from those of the tables once `names` have led a container
+    /// to an address. Each has its first port and the length of its prefix, as in [`PortPrefix`].
     #[must_use]
     pub fn named_verdicts(
         &self,
@@ -236,11 +244,11 @@ impl Tables {
         names: &[String],
     ) -> Vec<(Port, u8, Verdict)> {
         let [plain, named] = [&[], names].map(|names| {
-            let remote = Remote {
+            let remote = RemoteEnd {
                 names,
                 ..set.world.remote(address)
             };
-            Decisions::new(set, &remote, set.about(&remote))
+            PortDecisions::new(set, &remote, set.about(&remote))
         });
 
         let mut verdicts = Vec::new();
@@ -251,7 +259,8 @@ impl Tables {
         verdicts
     }
 
-    /// Replaces a rule set that does not fit by one that denies everything. Documents in audit mode still deny nothing.
+    /// Replaces a rule set that does not fit by one that denies everything. Documents in audit mode
+    /// still deny nothing.
     fn close(&mut self, rule_set: u32, set: &RuleSet<'_>) {
         let is_enforced = set.rules.iter().any(|placed| !placed.document.is_audit);
         let everything = PortPrefix {
@@ -307,25 +316,27 @@ impl Tables {
             (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
         };
 
-        let outside = Remote::outside(Block::IPV6);
-        // If a frame's addresses or ports cannot be read, every rule that denies is assumed to match it.
-        let denying = positions_where(|placed| placed.rule.action == Action::Deny);
+        let outside = RemoteEnd::outside(AddressBlock::IPV6);
+        // If a frame's addresses or ports cannot be read, every rule that denies is assumed to
+        // match it.
+        let denying = positions_where(|placed| placed.rule.action == PolicyAction::Deny);
         let unreadable = set.first_match(denying, &outside, ALL_PORTS.start);
         add(AddressIdentity::UNREADABLE, ALL_PORTS, unreadable)?;
 
         let for_anyone: Vec<usize> =
             positions_where(|placed| placed.rule.peers.is_empty()).collect();
-        let anyone = Decisions::new(set, &outside, for_anyone.iter().copied());
+        let anyone = PortDecisions::new(set, &outside, for_anyone.iter().copied());
         let otherwise = anyone.at(ALL_PORTS.start);
         add(AddressIdentity::ANYONE, ALL_PORTS, otherwise)?;
-        for (ports, decision) in anyone.differences(&Decisions::uniform(otherwise)) {
+        for (ports, decision) in anyone.differences(&PortDecisions::uniform(otherwise)) {
             add(AddressIdentity::ANYONE, ports, decision)?;
         }
 
         let mut named = BTreeMap::new();
         for (identity, positions) in identities.named_by(set) {
             let matching = positions.into_iter().chain(for_anyone.iter().copied());
-            let decisions = Decisions::new(set, &identities.representatives[&identity], matching);
+            let decisions =
+                PortDecisions::new(set, &identities.representatives[&identity], matching);
             for (ports, decision) in decisions.differences(&anyone) {
                 add(identity, ports, decision)?;
             }
@@ -336,7 +347,8 @@ impl Tables {
             return Ok(verdicts);
         }
 
-        // A flooded frame reaches every container, so it is denied where the rules single out any of them.
+        // A flooded frame reaches every container, so it is denied where the rules single out any
+        // of them.
         for identity in identities.known.iter() {
             let is_excepted = is_excepted(set, identities.representatives[identity].addresses);
             for (ports, decision) in named.get(identity).unwrap_or(&anyone).ranges() {
@@ -358,13 +370,14 @@ impl Tables {
         number
     }
 
-    /// Returns number and name of a rule. The number follows from the name, so that counters survive a restart.
+    /// Returns number and name of a rule. The number follows from the name, so that counters
+    /// survive a restart.
     fn number_of(&self, placed: &PlacedRule<'_>) -> (u32, RuleName) {
         let name = RuleName {
             document: placed.document.id.clone(),
             rule: placed.label(),
             is_audit: placed.document.is_audit,
-            denies: placed.rule.action == Action::Deny,
+            denies: placed.rule.action == PolicyAction::Deny,
         };
 
         let mut number = hash(format!("{placed} {}", name.is_audit).as_bytes()) as u32;
@@ -381,12 +394,14 @@ impl Tables {
 }
 
 /// Returns whether the `except` of any rule contains these addresses.
-fn is_excepted(set: &RuleSet<'_>, addresses: Block) -> bool {
+fn is_excepted(set: &RuleSet<'_>, addresses: AddressBlock) -> bool {
     set.rules
         .iter()
         .flat_map(|placed| &placed.rule.peers)
         .any(|peer| match peer {
-            Peer::Addresses { except, .. } => except.iter().any(|block| block.contains(addresses)),
+            RulePeer::Addresses { except, .. } => {
+                except.iter().any(|block| block.contains(addresses))
+            }
             _ => false,
         })
 }

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::block::Block;
+use crate::block::AddressBlock;
 use crate::domains::DomainPattern;
 use crate::selector::Selector;
 use crate::workload::{Labels, protocol_name};
@@ -83,7 +83,7 @@ impl Document {
 
     /// Returns a document for containers that the caller chooses.
     pub(crate) fn generated(kind: DocumentKind, name: String, rules: [Vec<Rule>; 2]) -> Self {
-        let subject = Pods {
+        let subject = PodSelector {
             namespaces: Selector::default(),
             labels: Selector::default(),
         };
@@ -105,8 +105,12 @@ impl Document {
         }
     }
 
-    /// Returns a copy whose `Deny` rules also cover the addresses that `implied` derives from their blocks, or `None` if that adds nothing.
-    pub(crate) fn denying_implied(&self, implied: &impl Fn(Block) -> Vec<Block>) -> Option<Self> {
+    /// Returns a copy whose `Deny` rules also cover the addresses that `implied` derives from their
+    /// blocks, or `None` if that adds nothing.
+    pub(crate) fn denying_implied(
+        &self,
+        implied: &impl Fn(AddressBlock) -> Vec<AddressBlock>,
+    ) -> Option<Self> {
         let mut rules = self.policy.as_ref()?.rules.iter().flatten();
         if rules.all(|rule| rule.implied_denials(implied).is_empty()) {
             return None;
@@ -125,9 +129,9 @@ impl Document {
 pub(crate) struct Policy {
     /// Order among the documents of a tier; lower numbers come first.
     pub(crate) priority: u16,
-    pub(crate) subject: Pods,
-    /// Rules for each direction. In each direction that a NetworkPolicy restricts, the last rule is the denial of
-    /// [`Tier::Isolation`].
+    pub(crate) subject: PodSelector,
+    /// Rules for each direction. In each direction that a NetworkPolicy restricts, the last rule is
+    /// the denial of [`Tier::Isolation`].
     pub(crate) rules: [Vec<Rule>; 2],
 }
 
@@ -138,13 +142,14 @@ pub(crate) enum Tier {
     Label,
     Admin,
     NetworkPolicy,
-    /// Denial of everything that no NetworkPolicy allows, for containers that at least one NetworkPolicy selects.
+    /// Denial of everything that no NetworkPolicy allows, for containers that at least one
+    /// NetworkPolicy selects.
     Isolation,
     Baseline,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum PolicyAction {
     Accept,
     Deny,
     /// Skips the remaining rules of the tier.
@@ -154,44 +159,49 @@ pub(crate) enum Action {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Rule {
     pub(crate) tier: Tier,
-    pub(crate) action: Action,
+    pub(crate) action: PolicyAction,
     /// Name in a ClusterNetworkPolicy; may be empty.
     pub(crate) name: String,
     /// Other ends to which the rule applies; empty for all.
-    pub(crate) peers: Vec<Peer>,
+    pub(crate) peers: Vec<RulePeer>,
     /// Destination ports to which the rule applies; empty for all ports of all protocols.
-    pub(crate) ports: Vec<Ports>,
+    pub(crate) ports: Vec<RulePorts>,
 }
 
 impl Rule {
-    fn implied_denials(&self, implied: &impl Fn(Block) -> Vec<Block>) -> Vec<Peer> {
+    fn implied_denials(
+        &self,
+        implied: &impl Fn(AddressBlock) -> Vec<AddressBlock>,
+    ) -> Vec<RulePeer> {
         self.peers
             .iter()
             .filter_map(|peer| match peer {
-                Peer::Addresses { block, .. } if self.action == Action::Deny => Some(*block),
+                RulePeer::Addresses { block, .. } if self.action == PolicyAction::Deny => {
+                    Some(*block)
+                }
                 _ => None,
             })
             .flat_map(implied)
-            .map(Peer::from)
+            .map(RulePeer::from)
             .collect()
     }
 }
 
 /// Containers, chosen by their labels and those of their namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Pods {
+pub(crate) struct PodSelector {
     pub(crate) namespaces: Selector,
     pub(crate) labels: Selector,
 }
 
 /// Other ends of connections.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Peer {
-    Pods(Pods),
+pub(crate) enum RulePeer {
+    Pods(PodSelector),
     Nodes(Selector),
     Addresses {
-        block: Block,
-        except: Vec<Block>,
+        block: AddressBlock,
+        except: Vec<AddressBlock>,
     },
     /// See [`crate::domains`].
     Domain(DomainPattern),
@@ -199,7 +209,7 @@ pub(crate) enum Peer {
     Unsupported,
 }
 
-impl Peer {
+impl RulePeer {
     pub(crate) fn domain(&self) -> Option<&DomainPattern> {
         match self {
             Self::Domain(pattern) => Some(pattern),
@@ -208,8 +218,8 @@ impl Peer {
     }
 }
 
-impl From<Block> for Peer {
-    fn from(block: Block) -> Self {
+impl From<AddressBlock> for RulePeer {
+    fn from(block: AddressBlock) -> Self {
         Self::Addresses {
             block,
             except: Vec::new(),
@@ -218,9 +228,10 @@ impl From<Block> for Peer {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Ports {
+pub(crate) enum RulePorts {
     Range(u8, RangeInclusive<u16>),
-    /// Port to which the destination container has given this name. The protocol is `None` if any matches.
+    /// Port to which the destination container has given this name. The protocol is `None` if any
+    /// matches.
     Named(Option<u8>, String),
 }
 
@@ -230,7 +241,7 @@ pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &st
     texts.join(separator)
 }
 
-impl Display for Pods {
+impl Display for PodSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.labels.0.as_slice() {
             [] => f.write_str("all containers")?,
@@ -246,7 +257,7 @@ impl Display for Pods {
     }
 }
 
-impl Display for Peer {
+impl Display for RulePeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pods(pods) => pods.fmt(f),
@@ -262,7 +273,7 @@ impl Display for Peer {
     }
 }
 
-impl Display for Ports {
+impl Display for RulePorts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Range(protocol, range) => {
@@ -274,7 +285,8 @@ impl Display for Ports {
     }
 }
 
-/// Formats a range of ports as `80` or `8000-8080`. A range that starts at 0 is shown as starting at 1.
+/// Formats a range of ports as `80` or `8000-8080`. A range that starts at 0 is shown as starting
+/// at 1.
 pub(crate) fn range_text(range: &RangeInclusive<u16>) -> String {
     match (range.start(), range.end()) {
         (first, last) if first == last => first.to_string(),

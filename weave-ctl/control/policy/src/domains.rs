@@ -1,5 +1,5 @@
-//! Egress rules by domain name (control.md 6.10). Such a rule matches the addresses to which the container itself has resolved
-//! one of its names.
+//! Egress rules by domain name (control.md 6.10). Such a rule matches the addresses to which the
+//! container itself has resolved one of its names.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,10 +11,10 @@ use weave_common::policy::UDP;
 use weave_types::EMBEDDED_DNS;
 use weave_types::hostname::{Hostname, strip_domain};
 
-use crate::document::{Peer, Tier};
+use crate::document::{RulePeer, Tier};
 use crate::rules::{Decision, RuleSet};
 use crate::workload::{Port, Workload};
-use crate::world::{Exemption, Remote, World};
+use crate::world::{EgressExemption, RemoteEnd, World};
 use crate::{Direction, PolicyError};
 
 /// Address at which Azure's machines reach their platform.
@@ -63,7 +63,7 @@ impl fmt::Display for DomainPattern {
 
 /// Address that WeaveDNS has given a container for a name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Resolution {
+pub struct NameResolution {
     pub address: IpAddr,
     /// Name that the container has asked for, in lower case and without a final dot.
     pub name: String,
@@ -81,7 +81,8 @@ pub struct NameRules {
     denial: Option<DnsDenial>,
 }
 
-/// Rule of the tier `Admin` that denies a container's queries. Those to [`EMBEDDED_DNS`] pass no port, so WeaveDNS applies it.
+/// Rule of the tier `Admin` that denies a container's queries. Those to [`EMBEDDED_DNS`] pass no
+/// port, so WeaveDNS applies it.
 #[derive(Debug, PartialEq, Eq)]
 struct DnsDenial {
     /// Description of the rule, for people.
@@ -93,9 +94,9 @@ struct DnsDenial {
 impl DnsDenial {
     /// Returns the position of the rule that denies queries to WeaveDNS at this address.
     fn position_at(set: &RuleSet<'_>, address: IpAddr) -> Option<usize> {
-        let server = Remote {
+        let server = RemoteEnd {
             is_host: true,
-            exemption: Some(Exemption::Dns),
+            exemption: Some(EgressExemption::Dns),
             ..set.world.remote(address)
         };
         let port = Port {
@@ -129,7 +130,7 @@ impl DnsDenial {
             .flat_map(|placed| &placed.rule.peers);
         Some(Self {
             rule: set.rules.get(position)?.to_string(),
-            except: peers.filter_map(Peer::domain).cloned().collect(),
+            except: peers.filter_map(RulePeer::domain).cloned().collect(),
         })
     }
 }
@@ -155,7 +156,8 @@ impl NameRules {
         self.is_sandbox() || self.denial.is_some()
     }
 
-    /// Returns the description of the `Admin` rule that keeps queries for a name from upstream servers, if there is one.
+    /// Returns the description of the `Admin` rule that keeps queries for a name from upstream
+    /// servers, if there is one.
     #[must_use]
     pub fn denial_of(&self, name: &str) -> Option<&str> {
         let denial = self.denial.as_ref()?;
@@ -184,7 +186,8 @@ impl NameRules {
         self.named.iter().any(|pattern| pattern.matches(name))
     }
 
-    /// Returns whether a rule for outside names has this name. A wildcard such as `*.local` also covers the local `domain`.
+    /// Returns whether a rule for outside names has this name. A wildcard such as `*.local` also
+    /// covers the local `domain`.
     #[must_use]
     pub fn has_as_outside(&self, name: &str, domain: &str) -> bool {
         self.named
@@ -196,7 +199,7 @@ impl NameRules {
 
 /// Limits on the DNS queries of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Restriction {
+pub enum DnsRestriction {
     /// The container has no egress rule.
     None,
     /// Its labels are unknown, and the host has rules that may apply to it.
@@ -206,14 +209,14 @@ pub enum Restriction {
 
 /// Interface of a container, as a client of WeaveDNS.
 #[derive(Clone, Debug)]
-pub struct Client {
+pub struct DnsPolicyClient {
     /// Interface index of its port, which tells it from other holders of its address.
     pub port: u32,
-    pub restriction: Restriction,
+    pub restriction: DnsRestriction,
 }
 
 /// Interfaces of this host's attached containers, by each of their addresses.
-pub type Clients = BTreeMap<IpAddr, Client>;
+pub type Clients = BTreeMap<IpAddr, DnsPolicyClient>;
 
 impl World {
     /// Returns the names in the egress rules of a container; `None` if it has no egress rule.
@@ -226,7 +229,12 @@ impl World {
         };
 
         for placed in &set.rules {
-            let patterns = placed.rule.peers.iter().filter_map(Peer::domain).cloned();
+            let patterns = placed
+                .rule
+                .peers
+                .iter()
+                .filter_map(RulePeer::domain)
+                .cloned();
             rules.named.extend(patterns.clone());
             if placed.rule.tier == Tier::Label {
                 rules.listed.get_or_insert_default().extend(patterns);
@@ -271,12 +279,12 @@ impl World {
                 .as_deref()
                 .map(|workload| self.name_rules(workload))
             {
-                Some(Some(rules)) => Restriction::Rules(Arc::new(rules)),
-                None if closes_unknown => Restriction::Unknown,
-                Some(None) | None => Restriction::None,
+                Some(Some(rules)) => DnsRestriction::Rules(Arc::new(rules)),
+                None if closes_unknown => DnsRestriction::Unknown,
+                Some(None) | None => DnsRestriction::None,
             };
 
-            let client = Client {
+            let client = DnsPolicyClient {
                 port: *ifindex,
                 restriction,
             };
@@ -290,19 +298,20 @@ impl World {
         clients
     }
 
-    /// Returns whether rules for the name of a resolution apply to its address. The owner of a public name can point it
-    /// anywhere, so such a name never leads to a private address, a container or this host.
+    /// Returns whether rules for the name of a resolution apply to its address. The owner of a
+    /// public name can point it anywhere, so such a name never leads to a private address, a
+    /// container or this host.
     #[must_use]
-    pub fn accepts(&self, resolution: &Resolution) -> bool {
+    pub fn accepts(&self, resolution: &NameResolution) -> bool {
         let remote = self.remote(resolution.address);
         resolution.is_local
             || (is_public(resolution.address) && !remote.is_host && remote.workload.is_none())
     }
 
-    /// As [`Self::accepts`], at the port with this interface index. Through Docker's own interfaces, an address of weave's networks
-    /// leads to an unrelated machine.
+    /// As [`Self::accepts`], at the port with this interface index. Through Docker's own
+    /// interfaces, an address of weave's networks leads to an unrelated machine.
     #[must_use]
-    pub fn accepts_at(&self, ifindex: u32, resolution: &Resolution) -> bool {
+    pub fn accepts_at(&self, ifindex: u32, resolution: &NameResolution) -> bool {
         let is_secondary = self
             .ports
             .get(&ifindex)
@@ -317,15 +326,16 @@ impl World {
         self.accepts(resolution) && !(is_secondary && is_on_weave)
     }
 
-    /// Returns advice if a rule of the container at `own` has the name of a resolution, but does not apply to its address.
+    /// Returns advice if a rule of the container at `own` has the name of a resolution, but does
+    /// not apply to its address.
     #[must_use]
     pub fn private_address_hint(
         &self,
         own: IpAddr,
-        resolution: &Resolution,
+        resolution: &NameResolution,
         port: Port,
     ) -> Option<String> {
-        let Resolution { address, name, .. } = resolution;
+        let NameResolution { address, name, .. } = resolution;
         let is_ignored =
             !self.accepts(resolution) && self.name_rules(self.workload(own)?)?.has(name);
         let advice = if is_metadata(*address) {
@@ -338,15 +348,16 @@ impl World {
     }
 
     /// As [`Self::add_resolution`], for a lookup that the container would make before it connects.
-    pub fn assume_resolution(&mut self, own: IpAddr, resolution: &Resolution) {
+    pub fn assume_resolution(&mut self, own: IpAddr, resolution: &NameResolution) {
         for address in self.addresses_beside(own) {
             self.add_resolution(address, resolution.clone());
         }
         self.assumed.insert(resolution.address);
     }
 
-    /// Lets explanations take into account that the container with the address `own` has resolved a name.
-    pub fn add_resolution(&mut self, own: IpAddr, resolution: Resolution) {
+    /// Lets explanations take into account that the container with the address `own` has resolved a
+    /// name.
+    pub fn add_resolution(&mut self, own: IpAddr, resolution: NameResolution) {
         if self.accepts(&resolution) {
             self.resolved
                 .entry((own, resolution.address))
@@ -367,8 +378,9 @@ pub fn is_metadata(address: IpAddr) -> bool {
     }
 }
 
-/// Returns whether an address may be that of a server on the Internet (RFC 6890). Those for documentation and benchmarks
-/// count, because labs and transparent proxies use them in place of public ones.
+/// Returns whether an address may be that of a server on the Internet (RFC 6890). Those for
+/// documentation and benchmarks count, because labs and transparent proxies use them in place of
+/// public ones.
 #[must_use]
 pub fn is_public(address: IpAddr) -> bool {
     match address {

@@ -1,7 +1,7 @@
 //! Errors of network policy.
 
 use crate::document::DocumentId;
-use crate::field::Invalid;
+use crate::field::InvalidField;
 
 /// Reason why a name, file, record or question is refused. The text says what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum PolicyError {
     #[error("not valid YAML: {0}")]
     Yaml(String),
     #[error(transparent)]
-    Field(#[from] Invalid),
+    Field(#[from] InvalidField),
     #[error("{0} is there twice: rename or remove one")]
     Duplicate(DocumentId),
     #[error("{0}")]

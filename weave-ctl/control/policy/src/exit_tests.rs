@@ -4,10 +4,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::domains::Resolution;
+use crate::domains::NameResolution;
 use crate::published::{self, CheckedInterfaces, PublishedPort};
 use crate::workload::Workload;
-use crate::world::{Holder, World};
+use crate::world::{AddressHolder, World};
 use crate::{Direction, explain, sandbox, yaml};
 
 fn ip(text: &str) -> IpAddr {
@@ -29,7 +29,7 @@ fn world((key, value): (&str, &str), documents: &str) -> World {
 
     world.set_holder(
         &[ip(OWN)],
-        Some(&Holder {
+        Some(&AddressHolder {
             workload: Arc::new(workload),
             instance: 1,
         }),
@@ -97,7 +97,7 @@ fn every_form_of_an_entry_opens_only_what_it_names() {
         let mut world = world((sandbox::LABEL, entry), "");
         world.add_resolution(
             ip(OWN),
-            Resolution {
+            NameResolution {
                 address: ip(address),
                 name: name.to_owned(),
                 is_local: false,

@@ -1,6 +1,8 @@
 //! Answers to `weave policy list`, `show` and `check`.
 //!
-//! The functions here evaluate the documents of a `World` and describe the outcome for people. `check` splits a connection into the checks that it has to pass at each end, and gives each of them a `Ruling` with the deciding rule.
+//! The functions here evaluate the documents of a `World` and describe the outcome for people.
+//! `check` splits a connection into the checks that it has to pass at each end, and gives each of
+//! them a `Ruling` with the deciding rule.
 
 mod interfaces;
 mod near_miss;
@@ -19,10 +21,10 @@ use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
 use crate::Direction;
-use crate::document::{Action, Document, DocumentId, DocumentKind, Tier};
+use crate::document::{Document, DocumentId, DocumentKind, PolicyAction, Tier};
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::workload::{Port, Workload};
-use crate::world::{Remote, World};
+use crate::world::{RemoteEnd, World};
 use crate::{PolicyError, sandbox};
 
 impl From<&DocumentId> for DocumentName {
@@ -50,7 +52,7 @@ impl From<Port> for ProtocolPort {
 const CHECK_ORDER: [Direction; 2] = [Direction::Egress, Direction::Ingress];
 
 /// One check that a connection has to pass.
-struct Check {
+struct ConnectionCheck {
     direction: Direction,
     source: IpAddr,
     destination: IpAddr,
@@ -80,7 +82,7 @@ impl Ruling {
 
 /// Attempt to connect, as one container's port sees it.
 #[derive(Clone, Copy, Debug)]
-pub struct Probe {
+pub struct ConnectionProbe {
     /// Interface index of the port.
     pub ifindex: u32,
     pub direction: Direction,
@@ -93,7 +95,7 @@ pub struct Probe {
 
 /// Connection that this host passes on for `weave service`.
 #[derive(Clone, Copy, Debug)]
-pub struct Forwarded {
+pub struct ForwardedConnection {
     /// Address of this host to which clients connect.
     pub frontend: SocketAddr,
     /// Number of the IP protocol.
@@ -175,7 +177,8 @@ pub fn find_document<'a>(
     }
 }
 
-/// Describes a document that is applied, with the signs that it may protect less than its author thinks.
+/// Describes a document that is applied, with the signs that it may protect less than its author
+/// thinks.
 #[must_use]
 pub fn describe_applied(before: &World, document: &Document) -> AppliedDocument {
     let earlier = before
@@ -200,8 +203,8 @@ pub fn describe_applied(before: &World, document: &Document) -> AppliedDocument 
     }
 }
 
-/// Lists all documents. `hosts` has the hosts of remote containers, by address. `facts` returns where a document comes from and
-/// how many packets it has denied, or `None` to hide the document.
+/// Lists all documents. `hosts` has the hosts of remote containers, by address. `facts` returns
+/// where a document comes from and how many packets it has denied, or `None` to hide the document.
 pub fn list(
     world: &World,
     hosts: &BTreeMap<IpAddr, PeerName>,
@@ -300,9 +303,9 @@ fn describe_rules(world: &World, workload: &Workload, direction: Direction) -> V
 fn describe_rule(placed: &PlacedRule<'_>) -> Rule {
     Rule {
         action: match placed.rule.action {
-            Action::Accept => RuleAction::Allow,
-            Action::Deny => RuleAction::Deny,
-            Action::Pass => RuleAction::Pass,
+            PolicyAction::Accept => RuleAction::Allow,
+            PolicyAction::Deny => RuleAction::Deny,
+            PolicyAction::Pass => RuleAction::Pass,
         },
         ports: placed.rule.ports.iter().map(ToString::to_string).collect(),
         peers: placed.rule.peers.iter().map(ToString::to_string).collect(),
@@ -311,9 +314,10 @@ fn describe_rule(placed: &PlacedRule<'_>) -> Rule {
     }
 }
 
-/// Says whether a connection is allowed, and why. For a container on this host, `kernel` asks the loaded BPF programs,
-/// whose verdict overrides the documents. A container on another host is judged by the documents alone, which that host
-/// has as well. `forwarded` lists the services of this host.
+/// Says whether a connection is allowed, and why. For a container on this host, `kernel` asks the
+/// loaded BPF programs, whose verdict overrides the documents. A container on another host is
+/// judged by the documents alone, which that host has as well. `forwarded` lists the services of
+/// this host.
 ///
 /// # Errors
 /// Fails if an end is unknown, or the kernel cannot be asked.
@@ -321,8 +325,8 @@ pub fn check<E: From<PolicyError>>(
     world: &World,
     networks: &Networks,
     (from, to, mut port): (&str, &str, Port),
-    forwarded: &[Forwarded],
-    mut kernel: impl FnMut(&Probe) -> Result<Verdict, E>,
+    forwarded: &[ForwardedConnection],
+    mut kernel: impl FnMut(&ConnectionProbe) -> Result<Verdict, E>,
 ) -> Result<ConnectionVerdict, E> {
     let sources = addresses(world, from)?;
     let destinations = addresses(world, to)?;
@@ -337,7 +341,7 @@ pub fn check<E: From<PolicyError>>(
     let backends = translation.backends.as_ref();
     let mut sides = Vec::new();
     for (target, port) in backends.map_or(&direct[..], Vec::as_slice) {
-        sides.extend(CHECK_ORDER.map(|direction| Check {
+        sides.extend(CHECK_ORDER.map(|direction| ConnectionCheck {
             direction,
             source,
             destination: *target,
@@ -390,7 +394,11 @@ pub fn check<E: From<PolicyError>>(
 }
 
 /// Returns the checks between a client and the target of a service that this host forwards.
-fn behind_service(world: &World, source: IpAddr, service: &Forwarded) -> Vec<Check> {
+fn behind_service(
+    world: &World,
+    source: IpAddr,
+    service: &ForwardedConnection,
+) -> Vec<ConnectionCheck> {
     let target = service.target.ip();
     let port = Port {
         protocol: service.protocol,
@@ -399,7 +407,7 @@ fn behind_service(world: &World, source: IpAddr, service: &Forwarded) -> Vec<Che
     let is_host = source.is_loopback() || world.remote(source).is_host;
     let client = if is_host { service.source } else { source };
 
-    let mut checks = Vec::from(CHECK_ORDER.map(|direction| Check {
+    let mut checks = Vec::from(CHECK_ORDER.map(|direction| ConnectionCheck {
         direction,
         source: client,
         destination: target,
@@ -412,7 +420,7 @@ fn behind_service(world: &World, source: IpAddr, service: &Forwarded) -> Vec<Che
         && world.workload(target).is_some()
         && world.port_of(target).is_none()
     {
-        checks.push(Check {
+        checks.push(ConnectionCheck {
             direction: Direction::Ingress,
             source: service.source,
             destination: target,
@@ -423,14 +431,15 @@ fn behind_service(world: &World, source: IpAddr, service: &Forwarded) -> Vec<Che
     checks
 }
 
-/// Returns the verdict of one check, or `None` if it is an indirect check of an address that no container has.
+/// Returns the verdict of one check, or `None` if it is an indirect check of an address that no
+/// container has.
 fn run_check<E>(
     world: &World,
-    check: Check,
+    check: ConnectionCheck,
     has_backends: bool,
-    kernel: &mut impl FnMut(&Probe) -> Result<Verdict, E>,
+    kernel: &mut impl FnMut(&ConnectionProbe) -> Result<Verdict, E>,
 ) -> Result<Option<Side>, E> {
-    let Check {
+    let ConnectionCheck {
         direction,
         source,
         destination,
@@ -464,7 +473,7 @@ fn run_check<E>(
         && !is_assumed
         && let Some(ifindex) = ifindex
     {
-        let probe = Probe {
+        let probe = ConnectionProbe {
             ifindex,
             direction,
             source,
@@ -490,7 +499,8 @@ fn run_check<E>(
     }))
 }
 
-/// Returns the addresses that a connection would most likely have; `None` if the ends have no family in common.
+/// Returns the addresses that a connection would most likely have; `None` if the ends have no
+/// family in common.
 fn choose_ends(
     world: &World,
     networks: &Networks,
@@ -523,9 +533,9 @@ fn behind_published_port(
     world: &World,
     [source, frontend]: [IpAddr; 2],
     port: Port,
-) -> Option<Vec<Check>> {
+) -> Option<Vec<ConnectionCheck>> {
     if let Some((direction, destination, port)) = world.denial_elsewhere(source, (frontend, port)) {
-        return Some(vec![Check {
+        return Some(vec![ConnectionCheck {
             direction,
             source,
             destination,
@@ -542,7 +552,7 @@ fn behind_published_port(
         } else {
             Direction::Ingress
         };
-        checks.push(Check {
+        checks.push(ConnectionCheck {
             direction,
             source,
             destination,
@@ -569,8 +579,8 @@ pub fn later_objection(world: &World, [client, server]: [IpAddr; 2], port: Port)
     objection(world, check.direction, ends, check.port)
 }
 
-/// Returns the rule by which the container at `own` denies a connection with `other`, or would without audit mode, and the near
-/// miss.
+/// Returns the rule by which the container at `own` denies a connection with `other`, or would
+/// without audit mode, and the near miss.
 #[must_use]
 pub fn objection(
     world: &World,
@@ -583,7 +593,8 @@ pub fn objection(
     (ruling.action != Verdict::ALLOW).then_some(ruling)
 }
 
-/// As [`objection`], for the egress rules of a client that this host passes on to the target of a service.
+/// As [`objection`], for the egress rules of a client that this host passes on to the target of a
+/// service.
 #[must_use]
 pub fn objection_to_target(
     world: &World,
@@ -599,7 +610,7 @@ fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> Ru
     explain_remote(set, &set.world.remote_of(own, other), port)
 }
 
-fn explain_remote(set: &RuleSet<'_>, remote: &Remote<'_>, port: Port) -> Ruling {
+fn explain_remote(set: &RuleSet<'_>, remote: &RemoteEnd<'_>, port: Port) -> Ruling {
     let decision = set.decide_for(remote, port);
     let mut reason = match decision {
         Decision::Open if set.rules.is_empty() => "open, no policy selects it".to_owned(),

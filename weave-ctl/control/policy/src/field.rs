@@ -11,7 +11,7 @@ use crate::workload::{Labels, check_key, check_value};
 /// Mistake in a document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {reason}", path.strip_prefix('.').unwrap_or("document").escape_debug())]
-pub struct Invalid {
+pub struct InvalidField {
     /// Position, for example `.spec.ingress[0].ports`.
     pub(crate) path: String,
     reason: String,
@@ -21,8 +21,8 @@ pub struct Invalid {
 pub(crate) struct Field<'a> {
     pub(crate) value: &'a Value,
     path: String,
-    /// Whether unknown fields and invalid names are mistakes. False for documents from the Kubernetes API server, which
-    /// has checked them and may know newer fields.
+    /// Whether unknown fields and invalid names are mistakes. False for documents from the
+    /// Kubernetes API server, which has checked them and may know newer fields.
     pub(crate) is_strict: bool,
 }
 
@@ -44,14 +44,14 @@ impl<'a> Field<'a> {
         }
     }
 
-    pub(crate) fn invalid(&self, reason: impl Into<String>) -> Invalid {
-        Invalid {
+    pub(crate) fn invalid(&self, reason: impl Into<String>) -> InvalidField {
+        InvalidField {
             path: self.path.clone(),
             reason: reason.into(),
         }
     }
 
-    fn expected(&self, what: &str) -> Invalid {
+    fn expected(&self, what: &str) -> InvalidField {
         match self.value {
             Value::Null => self.invalid(format!("is missing: it must be {what}")),
             Value::Array(_) => self.invalid(format!("must be {what}, not a list")),
@@ -72,16 +72,19 @@ impl<'a> Field<'a> {
         }
     }
 
-    fn keys(&self) -> Result<impl Iterator<Item = &'a String> + use<'a>, Invalid> {
+    fn keys(&self) -> Result<impl Iterator<Item = &'a String> + use<'a>, InvalidField> {
         if self.exists() && !self.value.is_object() {
             return Err(self.expected("a mapping"));
         }
         Ok(self.value.as_object().into_iter().flat_map(Map::keys))
     }
 
-    /// Returns the named fields of a mapping. In strict mode any other field is refused, since a misspelt restriction
-    /// would allow too much.
-    pub(crate) fn fields<const N: usize>(&self, names: [&str; N]) -> Result<[Self; N], Invalid> {
+    /// Returns the named fields of a mapping. In strict mode any other field is refused, since a
+    /// misspelt restriction would allow too much.
+    pub(crate) fn fields<const N: usize>(
+        &self,
+        names: [&str; N],
+    ) -> Result<[Self; N], InvalidField> {
         if let Some(key) = self
             .keys()?
             .find(|key| self.is_strict && !names.contains(&key.as_str()))
@@ -97,8 +100,8 @@ impl<'a> Field<'a> {
     /// Reads each item of a list; a missing list is empty.
     pub(crate) fn list<T>(
         &self,
-        read: impl Fn(&Self) -> Result<T, Invalid>,
-    ) -> Result<Vec<T>, Invalid> {
+        read: impl Fn(&Self) -> Result<T, InvalidField>,
+    ) -> Result<Vec<T>, InvalidField> {
         if self.exists() && !self.value.is_array() {
             return Err(self.expected("a list"));
         }
@@ -118,7 +121,7 @@ impl<'a> Field<'a> {
         Ok(items)
     }
 
-    pub(crate) fn text(&self) -> Result<&'a str, Invalid> {
+    pub(crate) fn text(&self) -> Result<&'a str, InvalidField> {
         self.value
             .as_str()
             .ok_or_else(|| self.expected("a text (numbers and true need quotes)"))
@@ -128,7 +131,7 @@ impl<'a> Field<'a> {
     pub(crate) fn validated_text(
         &self,
         check: fn(&str) -> Result<(), PolicyError>,
-    ) -> Result<String, Invalid> {
+    ) -> Result<String, InvalidField> {
         let text = self.text()?;
         if self.is_strict {
             check(text).map_err(|why| self.invalid(why))?;
@@ -136,7 +139,7 @@ impl<'a> Field<'a> {
         Ok(text.to_owned())
     }
 
-    pub(crate) fn number(&self, range: RangeInclusive<u16>) -> Result<u16, Invalid> {
+    pub(crate) fn number(&self, range: RangeInclusive<u16>) -> Result<u16, InvalidField> {
         self.value
             .as_u64()
             .and_then(|number| u16::try_from(number).ok())
@@ -151,7 +154,7 @@ impl<'a> Field<'a> {
     }
 
     /// Reads one of the given words, and returns its meaning.
-    pub(crate) fn one_of<T: Copy>(&self, choices: &[(&str, T)]) -> Result<T, Invalid> {
+    pub(crate) fn one_of<T: Copy>(&self, choices: &[(&str, T)]) -> Result<T, InvalidField> {
         choices
             .iter()
             .find(|(word, _)| self.value == word)
@@ -159,7 +162,7 @@ impl<'a> Field<'a> {
             .ok_or_else(|| self.expected(&join(choices.iter().map(|(word, _)| word), " or ")))
     }
 
-    pub(crate) fn labels(&self) -> Result<Labels, Invalid> {
+    pub(crate) fn labels(&self) -> Result<Labels, InvalidField> {
         let mut labels = Labels::new();
         for key in self.keys()? {
             let value = self.get(key);

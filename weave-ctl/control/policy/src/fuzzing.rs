@@ -1,16 +1,17 @@
-//! Bodies of the fuzz targets for network policy in `tests/fuzz/`. They take any bytes, and must not panic.
+//! Bodies of the fuzz targets for network policy in `tests/fuzz/`. They take any bytes, and must
+//! not panic.
 
 use std::sync::Arc;
 
 use weave_mesh::reconcile::Reconcile as _;
 use weave_types::name::PeerName;
 
-use crate::compile::Compiler;
+use crate::compile::PolicyCompiler;
 use crate::document::Document;
 use crate::gossip::PolicyChannel;
-use crate::records::Records;
+use crate::records::PolicyRecords;
 use crate::workload::Workload;
-use crate::world::{Holder, LocalPort, World};
+use crate::world::{AddressHolder, LocalPort, World};
 use crate::{explain, netfilter, yaml};
 
 /// Valid input for [`documents`].
@@ -55,7 +56,7 @@ pub fn documents(data: &[u8]) {
     world.documents.extend(documents.into_iter().map(Arc::new));
     world.set_holder(
         &addresses,
-        Some(&Holder {
+        Some(&AddressHolder {
             workload: workload.clone(),
             instance: 1,
         }),
@@ -70,15 +71,15 @@ pub fn documents(data: &[u8]) {
     );
 
     let world = world.finish();
-    Compiler::default().compile(&world);
+    PolicyCompiler::default().compile(&world);
     let _ = (
         netfilter::chains(&world, "weave"),
         explain::show(&world, "web"),
     );
 }
 
-fn no_records() -> Records {
-    Records::restore(PeerName::MIN, 0, std::iter::empty())
+fn no_records() -> PolicyRecords {
+    PolicyRecords::restore(PeerName::MIN, 0, std::iter::empty())
 }
 
 /// Treats `data` as the records of another host.

@@ -1,7 +1,9 @@
-//! Gossip channel `weave-policy` (control.md 6.4): spreads the [`Records`], and confirms to their origin that they are
-//! enforced. A message consists of lines of JSON. Weave Net peers relay the channel without reading it.
+//! Gossip channel `weave-policy` (control.md 6.4): spreads the [`PolicyRecords`], and confirms to
+//! their origin that they are enforced. A message consists of lines of JSON. Weave Net peers relay
+//! the channel without reading it.
 //!
-//! Every host confirms a document. Containers change often and concern few hosts, so only those that are asked confirm them.
+//! Every host confirms a document. Containers change often and concern few hosts, so only those
+//! that are asked confirm them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +11,18 @@ use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::{Checksum, Version};
 use weave_mesh::record_set::{Keys, RecordSet};
-use weave_mesh::records::{Limits, Provenance, Standing};
+use weave_mesh::records::{ChannelLimits, OriginStanding, Provenance};
 use weave_mesh::serial;
 use weave_types::name::PeerName;
 
 use crate::PolicyError;
-use crate::quarantine::Claim;
-use crate::records::{BUCKETS, Entry, LIMITS, Records};
+use crate::quarantine::HolderClaim;
+use crate::records::{BUCKETS, CheckedRecord, LIMITS, PolicyRecords};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-policy";
-/// Size from which no further record is added to a message, in bytes. Messages have at most 10 MiB (wire.md 2).
+/// Size from which no further record is added to a message, in bytes. Messages have at most 10 MiB
+/// (wire.md 2).
 const MAX_MESSAGE: usize = 6 << 20;
 /// Maximum number of claims in a question. Further ones follow once these are confirmed.
 const MAX_CLAIMS: usize = 1024;
@@ -29,9 +32,9 @@ type Versions = BTreeMap<u64, u64>;
 
 /// Records received from other hosts, to be confirmed once they are enforced.
 #[derive(Default)]
-pub struct Receipts(BTreeMap<PeerName, Question>);
+pub struct PolicyReceipts(BTreeMap<PeerName, ConfirmationRequest>);
 
-impl Receipts {
+impl PolicyReceipts {
     /// Returns whether there is nothing to confirm.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -39,21 +42,22 @@ impl Receipts {
     }
 
     /// Leaves out the claims that this host's rules contradict.
-    pub fn retain_claims(&mut self, agrees: impl Fn(&Claim) -> bool) {
+    pub fn retain_claims(&mut self, agrees: impl Fn(&HolderClaim) -> bool) {
         for question in self.0.values_mut() {
             question.claims.retain(&agrees);
         }
     }
 
-    /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the records.
+    /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the
+    /// records.
     pub fn send(self, out: &mut dyn ChannelContext, enforced: bool) {
-        for (origin, Question { versions, claims }) in self.0 {
+        for (origin, ConfirmationRequest { versions, claims }) in self.0 {
             let confirmation = Confirmation {
                 versions,
                 claims,
                 enforced,
             };
-            Unicast::Confirmation(confirmation).send(out, origin);
+            PolicyUnicast::Confirmation(confirmation).send(out, origin);
         }
     }
 }
@@ -61,24 +65,25 @@ impl Receipts {
 /// Message between the origin of records and one other host.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Unicast {
-    Question(Question),
+enum PolicyUnicast {
+    Question(ConfirmationRequest),
     Confirmation(Confirmation),
 }
 
-impl Unicast {
+impl PolicyUnicast {
     fn send(&self, out: &mut dyn ChannelContext, to: PeerName) {
         // Nobody waits for a host that cannot be reached.
         let _ = out.unicast(to, serde_json::to_vec(self).unwrap_or_default());
     }
 }
 
-/// Request to confirm records, which may arrive later than the question, and claims that follow from them.
+/// Request to confirm records, which may arrive later than the question, and claims that follow
+/// from them.
 #[derive(Default, Serialize, Deserialize)]
-struct Question {
+struct ConfirmationRequest {
     versions: Versions,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    claims: Vec<Claim>,
+    claims: Vec<HolderClaim>,
 }
 
 /// Answer to the origin of records.
@@ -87,13 +92,13 @@ struct Confirmation {
     versions: Versions,
     /// Claims of the question with which the enforced rules agree.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    claims: Vec<Claim>,
+    claims: Vec<HolderClaim>,
     enforced: bool,
 }
 
 /// Change of this host that others have yet to confirm.
 #[derive(Default)]
-pub struct Delivery {
+pub struct PendingDelivery {
     versions: Versions,
     /// Hosts that have not confirmed it.
     pub missing: BTreeSet<PeerName>,
@@ -103,18 +108,18 @@ pub struct Delivery {
 
 /// State of the channel.
 pub struct PolicyChannel {
-    pub records: Records,
+    pub records: PolicyRecords,
     /// Keys for [`RecordSet::unannounced`].
     changed: Keys,
-    receipts: Receipts,
+    receipts: PolicyReceipts,
     /// Hosts that are yet to be asked to confirm this host's containers.
     to_ask: BTreeSet<PeerName>,
     /// Latest question of each host, until all of its records have arrived.
-    questions: BTreeMap<PeerName, Question>,
+    questions: BTreeMap<PeerName, ConfirmationRequest>,
     /// Claims that each host has yet to confirm. They are part of every question to it.
-    pub claims: BTreeMap<PeerName, Vec<Claim>>,
+    pub claims: BTreeMap<PeerName, Vec<HolderClaim>>,
     /// Claims that were confirmed since [`Self::take_confirmed_claims`].
-    confirmed_claims: Vec<(PeerName, Claim)>,
+    confirmed_claims: Vec<(PeerName, HolderClaim)>,
     /// Confirmations that deliveries wait for.
     confirmed: BTreeMap<PeerName, Confirmation>,
     /// Whether another host has replaced a record of this host.
@@ -132,11 +137,11 @@ pub struct PolicyChannel {
 impl PolicyChannel {
     /// Creates the channel that gossips `records`.
     #[must_use]
-    pub fn new(records: Records) -> Self {
+    pub fn new(records: PolicyRecords) -> Self {
         Self {
             records,
             changed: Keys::new(),
-            receipts: Receipts::default(),
+            receipts: PolicyReceipts::default(),
             to_ask: BTreeSet::new(),
             questions: BTreeMap::new(),
             claims: BTreeMap::new(),
@@ -150,7 +155,8 @@ impl PolicyChannel {
         }
     }
 
-    /// Returns whether any policy document exists or has existed. Until then nobody needs the labels of containers.
+    /// Returns whether any policy document exists or has existed. Until then nobody needs the
+    /// labels of containers.
     #[must_use]
     pub fn is_in_use(&self) -> bool {
         self.has_other_documents || self.records.knows_documents()
@@ -164,8 +170,8 @@ impl PolicyChannel {
             || (self.is_in_use() && !self.has_announced)
     }
 
-    /// Returns whether another host has replaced a record of this host, which must then publish its containers and its
-    /// directory again. Clears the flag.
+    /// Returns whether another host has replaced a record of this host, which must then publish its
+    /// containers and its directory again. Clears the flag.
     pub fn take_contradicted(&mut self) -> bool {
         std::mem::take(&mut self.is_contradicted)
     }
@@ -175,19 +181,19 @@ impl PolicyChannel {
         let mut keys = std::mem::take(&mut self.records.unsent);
         if self.is_in_use() && !self.has_announced {
             self.has_announced = true;
-            // All of this host's records are sent once: hosts behind Weave Net peers received none while no document
-            // existed.
-            keys.extend(self.records.own_entries().map(Entry::key));
+            // All of this host's records are sent once: hosts behind Weave Net peers received none
+            // while no document existed.
+            keys.extend(self.records.own_entries().map(CheckedRecord::key));
         }
         self.broadcast(out, keys);
 
         for host in std::mem::take(&mut self.to_ask) {
             let claims = self.claims.get(&host).into_iter().flatten();
-            let question = Question {
+            let question = ConfirmationRequest {
                 versions: self.container_versions(),
                 claims: claims.copied().take(MAX_CLAIMS).collect(),
             };
-            Unicast::Question(question).send(out, host);
+            PolicyUnicast::Question(question).send(out, host);
         }
     }
 
@@ -197,7 +203,7 @@ impl PolicyChannel {
     }
 
     /// Returns the claims that hosts have confirmed since the last call.
-    pub fn take_confirmed_claims(&mut self) -> Vec<(PeerName, Claim)> {
+    pub fn take_confirmed_claims(&mut self) -> Vec<(PeerName, HolderClaim)> {
         std::mem::take(&mut self.confirmed_claims)
     }
 
@@ -217,18 +223,19 @@ impl PolicyChannel {
             .any(|entry| self.records.unsent.contains(&entry.key()))
     }
 
-    /// Returns a [`Delivery`] that waits for `hosts` to confirm this host's containers, as they are now.
-    pub fn deliver_containers(&mut self, hosts: BTreeSet<PeerName>) -> Delivery {
+    /// Returns a [`PendingDelivery`] that waits for `hosts` to confirm this host's containers, as
+    /// they are now.
+    pub fn deliver_containers(&mut self, hosts: BTreeSet<PeerName>) -> PendingDelivery {
         self.to_ask.extend(&hosts);
-        Delivery {
+        PendingDelivery {
             versions: self.container_versions(),
             missing: hosts,
             failed: BTreeSet::new(),
         }
     }
 
-    /// Returns a [`Delivery`] that waits for `hosts` to confirm the unsent changes.
-    pub fn deliver_unsent(&mut self, hosts: BTreeSet<PeerName>) -> Delivery {
+    /// Returns a [`PendingDelivery`] that waits for `hosts` to confirm the unsent changes.
+    pub fn deliver_unsent(&mut self, hosts: BTreeSet<PeerName>) -> PendingDelivery {
         if self.has_unsent_containers() {
             self.to_ask.extend(&hosts);
         }
@@ -242,16 +249,16 @@ impl PolicyChannel {
                 (entry.record.origin == self.records.own).then_some((*key, entry.version.number))
             })
             .collect();
-        Delivery {
+        PendingDelivery {
             versions,
             missing: hosts,
             failed: BTreeSet::new(),
         }
     }
 
-    /// Removes the hosts that have confirmed from each delivery. The caller must pass all pending deliveries, because
-    /// the confirmations are discarded once none of them is waiting.
-    pub fn check<'a>(&mut self, deliveries: impl Iterator<Item = &'a mut Delivery>) {
+    /// Removes the hosts that have confirmed from each delivery. The caller must pass all pending
+    /// deliveries, because the confirmations are discarded once none of them is waiting.
+    pub fn check<'a>(&mut self, deliveries: impl Iterator<Item = &'a mut PendingDelivery>) {
         let mut is_needed = false;
         for delivery in deliveries {
             for host in &delivery.missing {
@@ -277,8 +284,9 @@ impl PolicyChannel {
         }
     }
 
-    /// Returns the documents that were received since the last call, and the received records that a host has asked about.
-    pub fn take_receipts(&mut self) -> Receipts {
+    /// Returns the documents that were received since the last call, and the received records that
+    /// a host has asked about.
+    pub fn take_receipts(&mut self) -> PolicyReceipts {
         let mut receipts = std::mem::take(&mut self.receipts);
 
         let entries = &self.records.entries;
@@ -306,7 +314,8 @@ fn now_ms(out: &dyn ChannelContext) -> u64 {
 }
 
 impl PolicyChannel {
-    /// Merges one received record. Adds its key to `valid` if it can be decoded, and to `new` if it is stored.
+    /// Merges one received record. Adds its key to `valid` if it can be decoded, and to `new` if it
+    /// is stored.
     fn receive_line(
         &mut self,
         out: &dyn ChannelContext,
@@ -314,7 +323,7 @@ impl PolicyChannel {
         valid: &mut Keys,
         new: &mut Keys,
     ) -> Result<(), PolicyError> {
-        let entry = Entry::decode(line, now_ms(out))?;
+        let entry = CheckedRecord::decode(line, now_ms(out))?;
         let key = entry.key();
         let origin = entry.record.origin;
         let version = entry.version.number;
@@ -322,9 +331,9 @@ impl PolicyChannel {
         valid.insert(key);
 
         let standing = if out.is_known(origin) {
-            Standing::Present
+            OriginStanding::Present
         } else {
-            self.records.standing(origin).min(Standing::Absent)
+            self.records.standing(origin).min(OriginStanding::Absent)
         };
 
         let known = self
@@ -348,7 +357,8 @@ impl PolicyChannel {
 
         if self.records.merge(entry, provenance)? {
             new.insert(key);
-            // Keys are hashes, so a record of another origin can be made to replace one of this host.
+            // Keys are hashes, so a record of another origin can be made to replace one of this
+            // host.
             self.is_contradicted |= [Some(origin), known].contains(&Some(self.records.own));
             if is_document && origin != self.records.own {
                 self.receipts
@@ -365,7 +375,7 @@ impl PolicyChannel {
 }
 
 impl RecordSet for PolicyChannel {
-    const LIMITS: Limits = LIMITS;
+    const LIMITS: ChannelLimits = LIMITS;
 
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
         self.has_received = true;
@@ -422,7 +432,7 @@ impl RecordSet for PolicyChannel {
 
     fn goes_first(&self, key: u64) -> bool {
         let entry = self.records.entries.get(&key);
-        entry.and_then(Entry::document_id).is_some()
+        entry.and_then(CheckedRecord::document_id).is_some()
     }
 
     /// A starting neighbour waits to hear that there are no documents.
@@ -430,7 +440,8 @@ impl RecordSet for PolicyChannel {
         false
     }
 
-    /// Neighbours that only relay the channel are spared the labels as long as no document needs them.
+    /// Neighbours that only relay the channel are spared the labels as long as no document needs
+    /// them.
     fn is_relayed(&self) -> bool {
         self.is_in_use()
     }
@@ -441,14 +452,14 @@ impl RecordSet for PolicyChannel {
         }
 
         match serde_json::from_slice(payload) {
-            Ok(Unicast::Question(question))
+            Ok(PolicyUnicast::Question(question))
                 if question.versions.len() <= BUCKETS.into()
                     && question.claims.len() <= MAX_CLAIMS =>
             {
                 self.questions.retain(|host, _| out.is_known(*host));
                 self.questions.insert(from, question);
             }
-            Ok(Unicast::Confirmation(Confirmation {
+            Ok(PolicyUnicast::Confirmation(Confirmation {
                 versions,
                 claims,
                 enforced,

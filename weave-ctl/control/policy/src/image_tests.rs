@@ -1,4 +1,5 @@
-//! Labels from an image never allow a connection that is denied if the operator has given any part of them, or none.
+//! Labels from an image never allow a connection that is denied if the operator has given any part
+//! of them, or none.
 #![allow(clippy::unwrap_used)]
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::rules::{Decision, RuleSet};
 use crate::workload::{Labels, Workload};
-use crate::world::{Holder, World};
+use crate::world::{AddressHolder, World};
 use crate::{Direction, yaml};
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 32, 0, 1));
@@ -44,7 +45,7 @@ fn accepts(documents: &[Value], client: Workload, server: &Workload) -> bool {
         let workload = Arc::new(workload);
         world.set_holder(
             &[address],
-            Some(&Holder {
+            Some(&AddressHolder {
                 workload,
                 instance: 0,
             }),
@@ -118,7 +119,8 @@ fn document() -> impl Strategy<Value = Value> {
     prop_oneof![namespaced, cluster_wide]
 }
 
-/// Returns a container as the operator has labelled it, and as it appears with the labels of its image.
+/// Returns a container as the operator has labelled it, and as it appears with the labels of its
+/// image.
 fn containers() -> impl Strategy<Value = (Workload, Workload)> {
     let some = || subsequence(&LABELS[..], 0..=LABELS.len());
     (some(), some()).prop_map(|(given, image)| (container(&given, &[]), container(&given, &image)))

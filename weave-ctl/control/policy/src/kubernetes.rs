@@ -1,6 +1,9 @@
 //! Copy of the Kubernetes objects that network policy depends on (control.md 6.6).
 //!
-//! The caller reduces each event of a watch to an update, and applies that to its copy of the cluster. The copy starts from the objects on the disk, and replaces them only after the API server has listed every kind. It then supplies the documents, pods, nodes and Services of each snapshot that is compiled.
+//! The caller reduces each event of a watch to an update, and applies that to its copy of the
+//! cluster. The copy starts from the objects on the disk, and replaces them only after the API
+//! server has listed every kind. It then supplies the documents, pods, nodes and Services of each
+//! snapshot that is compiled.
 
 pub mod directory;
 mod ipvs;
@@ -19,9 +22,9 @@ use crate::PolicyError;
 use crate::document::Document;
 use crate::records::Endpoint;
 use crate::workload::{Port, Workload};
-use crate::world::{Frontend, Holder, World};
+use crate::world::{AddressHolder, ServiceFrontend, World};
 use directory::{Node, NodePort, Service, ServicePort};
-use objects::{Object, Pod, Slice};
+use objects::{EndpointSliceInfo, Pod, ReducedObject};
 
 /// Annotation in which each node lists the addresses of its bridge, separated by commas.
 pub const BRIDGE_ANNOTATION: &str = "weave.works/bridge-addresses";
@@ -31,7 +34,7 @@ const NO_DOMAIN_NAMES: &str = "domainNames is not supported in Kubernetes: it al
 
 /// Type of object that has to be watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Kind {
+pub enum KubeObjectKind {
     NetworkPolicy,
     ClusterNetworkPolicy,
     Namespace,
@@ -41,7 +44,7 @@ pub enum Kind {
     EndpointSlice,
 }
 
-impl Kind {
+impl KubeObjectKind {
     /// All kinds of object.
     pub const ALL: [Self; 7] = [
         Self::NetworkPolicy,
@@ -56,42 +59,43 @@ impl Kind {
 
 /// Event of a watch, with objects as the API server sends them.
 #[derive(Debug)]
-pub enum Change {
+pub enum WatchChange {
     ReplaceAll(Vec<Value>),
     Upsert(Value),
     Delete(Value),
 }
 
 /// Type, namespace and name of an object.
-type Key = (Kind, String, String);
+type Key = (KubeObjectKind, String, String);
 
-/// [`Change`] reduced to the fields that matter. Reducing a long list takes time, and needs no [`Cluster`].
-pub struct Update {
+/// [`WatchChange`] reduced to the fields that matter. Reducing a long list takes time, and needs no
+/// [`ClusterObjects`].
+pub struct ClusterUpdate {
     /// Type whose objects are deleted unless they are listed.
-    replaces: Option<Kind>,
-    objects: BTreeMap<Key, Result<Option<Object>, PolicyError>>,
+    replaces: Option<KubeObjectKind>,
+    objects: BTreeMap<Key, Result<Option<ReducedObject>, PolicyError>>,
 }
 
-impl Update {
+impl ClusterUpdate {
     /// Extracts what network policy needs from a change to objects of this kind.
     #[must_use]
-    pub fn new(kind: Kind, change: &Change) -> Self {
+    pub fn new(kind: KubeObjectKind, change: &WatchChange) -> Self {
         let (replaces, objects) = match change {
-            Change::ReplaceAll(values) => (
+            WatchChange::ReplaceAll(values) => (
                 Some(kind),
                 values
                     .iter()
                     .map(|value| read_object(kind, value))
                     .collect(),
             ),
-            Change::Upsert(value) => (None, [read_object(kind, value)].into()),
-            Change::Delete(value) => (None, [(key_of(kind, value), Ok(None))].into()),
+            WatchChange::Upsert(value) => (None, [read_object(kind, value)].into()),
+            WatchChange::Delete(value) => (None, [(key_of(kind, value), Ok(None))].into()),
         };
         Self { replaces, objects }
     }
 }
 
-fn key_of(kind: Kind, value: &Value) -> Key {
+fn key_of(kind: KubeObjectKind, value: &Value) -> Key {
     let metadata = &value["metadata"];
     (
         kind,
@@ -101,9 +105,12 @@ fn key_of(kind: Kind, value: &Value) -> Key {
 }
 
 /// Reduces an object to the fields that matter. An error names the object.
-fn read_object(kind: Kind, value: &Value) -> (Key, Result<Option<Object>, PolicyError>) {
+fn read_object(
+    kind: KubeObjectKind,
+    value: &Value,
+) -> (Key, Result<Option<ReducedObject>, PolicyError>) {
     let key = key_of(kind, value);
-    let object = Object::read(kind, value).map_err(|why| {
+    let object = ReducedObject::read(kind, value).map_err(|why| {
         PolicyError::from(why).at(format!("cannot read {kind:?} {}/{}", key.1, key.2))
     });
     (key, object)
@@ -111,21 +118,21 @@ fn read_object(kind: Kind, value: &Value) -> (Key, Result<Option<Object>, Policy
 
 /// Objects of the cluster.
 #[derive(Default)]
-pub struct Cluster {
-    objects: BTreeMap<Key, Object>,
-    /// Objects that replace `objects` once all types are listed. Otherwise new pods could be judged by outdated
-    /// policies, or by none at all.
-    staged: BTreeMap<Key, Object>,
-    listed: BTreeSet<Kind>,
+pub struct ClusterObjects {
+    objects: BTreeMap<Key, ReducedObject>,
+    /// Objects that replace `objects` once all types are listed. Otherwise new pods could be judged
+    /// by outdated policies, or by none at all.
+    staged: BTreeMap<Key, ReducedObject>,
+    listed: BTreeSet<KubeObjectKind>,
     changes: BTreeSet<Key>,
     /// Reasons why objects could not be read. Their earlier versions stay.
     problems: BTreeMap<Key, String>,
 }
 
-impl Cluster {
+impl ClusterObjects {
     /// Starts with the values that [`Self::take_changes`] returned to an earlier daemon.
     pub fn restore<'a>(saved: impl Iterator<Item = &'a Value>) -> Self {
-        let objects = saved.filter_map(|value| <(Key, Object)>::deserialize(value).ok());
+        let objects = saved.filter_map(|value| <(Key, ReducedObject)>::deserialize(value).ok());
         Self {
             objects: objects.collect(),
             ..Self::default()
@@ -135,7 +142,7 @@ impl Cluster {
     /// Returns whether the API server has listed all types since the start.
     #[must_use]
     pub fn has_synced(&self) -> bool {
-        self.listed.len() == Kind::ALL.len()
+        self.listed.len() == KubeObjectKind::ALL.len()
     }
 
     /// Returns whether the objects are known, from the API server or from the disk.
@@ -145,7 +152,7 @@ impl Cluster {
     }
 
     /// Applies an event. Returns a line for each object in it that cannot be read.
-    pub fn update(&mut self, update: Update) -> Vec<String> {
+    pub fn update(&mut self, update: ClusterUpdate) -> Vec<String> {
         let mut objects = update.objects;
         let problems = objects
             .values()
@@ -182,7 +189,8 @@ impl Cluster {
         }
 
         if self.has_synced() && !had_synced {
-            // An object that cannot be read stays in force in its earlier version, also if that is from the disk.
+            // An object that cannot be read stays in force in its earlier version, also if that is
+            // from the disk.
             let kept: Vec<_> = self
                 .objects
                 .extract_if(.., |key, _| {
@@ -203,7 +211,8 @@ impl Cluster {
         problems
     }
 
-    /// Returns a name for each object that has changed, with the value to save, or `None` if it is gone.
+    /// Returns a name for each object that has changed, with the value to save, or `None` if it is
+    /// gone.
     pub fn take_changes(&mut self) -> Vec<(String, Option<Value>)> {
         std::mem::take(&mut self.changes)
             .into_iter()
@@ -226,32 +235,33 @@ impl Cluster {
         self.problems.values().cloned().chain(refused)
     }
 
-    /// Returns policies, then namespaces. Their kinds come first in [`Kind`], so the search ends at the first other
-    /// object.
+    /// Returns policies, then namespaces. Their kinds come first in [`KubeObjectKind`], so the
+    /// search ends at the first other object.
     pub fn documents(&self) -> impl Iterator<Item = &Arc<Document>> {
         self.objects.values().map_while(|object| match object {
-            Object::Document(document) => Some(document),
+            ReducedObject::Document(document) => Some(document),
             _ => None,
         })
     }
 
-    fn get(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Object> {
+    fn get(&self, kind: KubeObjectKind, namespace: &str, name: &str) -> Option<&ReducedObject> {
         self.objects
             .get(&(kind, namespace.to_owned(), name.to_owned()))
     }
 
     fn pod(&self, workload: &Workload) -> Option<&Pod> {
-        match self.get(Kind::Pod, &workload.namespace, &workload.name)? {
-            Object::Pod(pod) => Some(pod),
+        match self.get(KubeObjectKind::Pod, &workload.namespace, &workload.name)? {
+            ReducedObject::Pod(pod) => Some(pod),
             _ => None,
         }
     }
 
-    /// Returns the container behind an endpoint; `None` for a pod that the API server has not reported.
+    /// Returns the container behind an endpoint; `None` for a pod that the API server has not
+    /// reported.
     #[must_use]
-    pub fn holder(&self, endpoint: &Endpoint) -> Option<Holder> {
+    pub fn holder(&self, endpoint: &Endpoint) -> Option<AddressHolder> {
         let Some(uid) = &endpoint.pod else {
-            return Some(Holder {
+            return Some(AddressHolder {
                 workload: Arc::clone(&endpoint.workload),
                 instance: endpoint.since,
             });
@@ -276,26 +286,27 @@ impl Cluster {
     }
 
     fn pods(&self) -> impl Iterator<Item = &Pod> {
-        self.all(Kind::Pod).filter_map(|(_, object)| match object {
-            Object::Pod(pod) => Some(pod),
-            _ => None,
-        })
+        self.all(KubeObjectKind::Pod)
+            .filter_map(|(_, object)| match object {
+                ReducedObject::Pod(pod) => Some(pod),
+                _ => None,
+            })
     }
 
-    fn all(&self, kind: Kind) -> impl Iterator<Item = (&Key, &Object)> {
+    fn all(&self, kind: KubeObjectKind) -> impl Iterator<Item = (&Key, &ReducedObject)> {
         self.objects
             .range((kind, String::new(), String::new())..)
             .take_while(move |(key, _)| key.0 == kind)
     }
 
-    /// Adds documents, pods and nodes to a world that has the addresses of its host. Returns the addresses about which the
-    /// API server is authoritative.
-    pub fn fill(&self, world: &mut World) -> Settled {
+    /// Adds documents, pods and nodes to a world that has the addresses of its host. Returns the
+    /// addresses about which the API server is authoritative.
+    pub fn fill(&self, world: &mut World) -> SettledAddresses {
         world.documents.extend(self.documents().cloned());
 
         let mut settled = Vec::new();
-        for ((_, _, name), object) in self.all(Kind::Node) {
-            let Object::Node {
+        for ((_, _, name), object) in self.all(KubeObjectKind::Node) {
+            let ReducedObject::Node {
                 addresses,
                 labels,
                 internal,
@@ -347,10 +358,11 @@ impl Cluster {
         let running = pods.iter().filter(|(_, pod)| !pod.is_ending);
         settled.extend(running.map(|(address, _)| address));
         settled.sort();
-        Settled(settled)
+        SettledAddresses(settled)
     }
 
-    /// Returns whether the API server has given a pod its addresses, after which claims from other sources are ignored.
+    /// Returns whether the API server has given a pod its addresses, after which claims from other
+    /// sources are ignored.
     #[must_use]
     pub fn has_addresses(&self, endpoint: &Endpoint) -> bool {
         let pod = endpoint
@@ -361,10 +373,10 @@ impl Cluster {
     }
 
     /// Returns the EndpointSlices by namespace and Service.
-    fn slices(&self) -> BTreeMap<(&String, &String), Vec<&Slice>> {
-        let mut slices = BTreeMap::<_, Vec<&Slice>>::new();
-        for ((_, namespace, _), object) in self.all(Kind::EndpointSlice) {
-            if let Object::Slice(slice) = object {
+    fn slices(&self) -> BTreeMap<(&String, &String), Vec<&EndpointSliceInfo>> {
+        let mut slices = BTreeMap::<_, Vec<&EndpointSliceInfo>>::new();
+        for ((_, namespace, _), object) in self.all(KubeObjectKind::EndpointSlice) {
+            if let ReducedObject::Slice(slice) = object {
                 slices
                     .entry((namespace, &slice.service))
                     .or_default()
@@ -377,8 +389,8 @@ impl Cluster {
     fn node_ports(&self) -> Vec<NodePort> {
         let mut slices = self.slices();
         let mut all = Vec::new();
-        for ((_, namespace, name), object) in self.all(Kind::Service) {
-            let Object::Service(service) = object else {
+        for ((_, namespace, name), object) in self.all(KubeObjectKind::Service) {
+            let ReducedObject::Service(service) = object else {
                 continue;
             };
             let slices = slices.remove(&(namespace, name)).unwrap_or_default();
@@ -403,7 +415,9 @@ impl Cluster {
     fn backends_at(&self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<(IpAddr, Port)> {
         let mut found = BTreeSet::new();
         for ((namespace, name), slices) in self.slices() {
-            let Some(Object::Service(service)) = self.get(Kind::Service, namespace, name) else {
+            let Some(ReducedObject::Service(service)) =
+                self.get(KubeObjectKind::Service, namespace, name)
+            else {
                 continue;
             };
 
@@ -425,9 +439,9 @@ impl Cluster {
     fn host_ports(&self) -> Vec<NodePort> {
         let mut all = Vec::new();
         for pod in self.pods().filter(|pod| !pod.host_ports.is_empty()) {
-            let Some(Object::Node {
+            let Some(ReducedObject::Node {
                 addresses, bridge, ..
-            }) = self.get(Kind::Node, "", &pod.node)
+            }) = self.get(KubeObjectKind::Node, "", &pod.node)
             else {
                 continue;
             };
@@ -454,16 +468,16 @@ impl Cluster {
         all
     }
 
-    /// Adds what only commands need: Services, the destinations that kube-proxy gives their connections, and the nodes
-    /// of pods.
+    /// Adds what only commands need: Services, the destinations that kube-proxy gives their
+    /// connections, and the nodes of pods.
     pub fn add_services(&self, world: &mut World) {
         let mut slices = self.slices();
-        // With IPVS the host has the addresses of all Services. Otherwise it serves such an address itself, as NodeLocal
-        // DNSCache does.
+        // With IPVS the host has the addresses of all Services. Otherwise it serves such an address
+        // itself, as NodeLocal DNSCache does.
         let is_ipvs = world.has_ipvs();
 
-        for ((_, namespace, name), object) in self.all(Kind::Service) {
-            let Object::Service(service) = object else {
+        for ((_, namespace, name), object) in self.all(KubeObjectKind::Service) {
+            let ReducedObject::Service(service) = object else {
                 continue;
             };
             let slices = slices.remove(&(namespace, name)).unwrap_or_default();
@@ -501,17 +515,15 @@ impl Cluster {
                         .iter()
                         .filter(|backend| backend.is_ipv4() == address.is_ipv4())
                     {
-                        let frontend =
-                            world
-                                .services
-                                .entry((address, port))
-                                .or_insert_with(|| Frontend {
-                                    namespace: namespace.clone(),
-                                    name: name.clone(),
-                                    backends: Vec::new(),
-                                    is_node_local: service.is_node_local
-                                        && service.addresses.contains(&address),
-                                });
+                        let frontend = world.services.entry((address, port)).or_insert_with(|| {
+                            ServiceFrontend {
+                                namespace: namespace.clone(),
+                                name: name.clone(),
+                                backends: Vec::new(),
+                                is_node_local: service.is_node_local
+                                    && service.addresses.contains(&address),
+                            }
+                        });
                         frontend.backends.push((backend.ip(), with(backend.port())));
                     }
                 }
@@ -541,7 +553,11 @@ impl Cluster {
 }
 
 /// Returns some endpoints of the port with this name.
-fn backends(slices: &[&Slice], port: &str, addresses: fn(&Slice) -> &[IpAddr]) -> Vec<SocketAddr> {
+fn backends(
+    slices: &[&EndpointSliceInfo],
+    port: &str,
+    addresses: fn(&EndpointSliceInfo) -> &[IpAddr],
+) -> Vec<SocketAddr> {
     let mut all = Vec::new();
     for slice in slices {
         if let Some(target) = slice.ports.get(port) {
@@ -556,9 +572,9 @@ fn backends(slices: &[&Slice], port: &str, addresses: fn(&Slice) -> &[IpAddr]) -
 }
 
 /// Addresses of nodes and running pods, in order.
-pub struct Settled(Vec<IpAddr>);
+pub struct SettledAddresses(Vec<IpAddr>);
 
-impl Settled {
+impl SettledAddresses {
     /// Returns whether a container claims one of them.
     #[must_use]
     pub fn is_claimed_by(&self, endpoint: &Endpoint) -> bool {
@@ -569,8 +585,8 @@ impl Settled {
     }
 }
 
-fn holder(pod: &Pod) -> Holder {
-    Holder {
+fn holder(pod: &Pod) -> AddressHolder {
+    AddressHolder {
         workload: Arc::clone(&pod.workload),
         instance: hash(pod.uid.as_bytes()),
     }

@@ -12,33 +12,38 @@
 //! documents, labels, pods ──▶ World ── compile ──▶ unused bank of the maps ── switch ──▶ reset forbidden connections
 //! ```
 //!
-//! **Hooks.** `weave_port` checks the sender's rules, and each program that redirects into a container checks the
-//! receiver's rules. While policies exist, each port also has two clsact filters with the same code, for frames from
-//! the bridge and the host, and for hosts without the fast path. The maps have a version of their own, so the rules
-//! stay while the fast path is replaced. Without policies a packet costs one array look-up.
+//! **Hooks.** `weave_port` checks the sender's rules, and each program that redirects into a
+//! container checks the receiver's rules. While policies exist, each port also has two clsact
+//! filters with the same code, for frames from the bridge and the host, and for hosts without the
+//! fast path. The maps have a version of their own, so the rules stay while the fast path is
+//! replaced. Without policies a packet costs one array look-up.
 //!
-//! **Rules.** One longest-prefix map gives the *identity* of the other end: addresses that no rule distinguishes
-//! share one. A second gives the verdict for rule set, identity, protocol and port. The daemon resolves tiers and
-//! priorities, so the number of look-ups does not depend on the rules. A per-CPU cache holds the verdict for flows
-//! that were allowed in the last eight ticks of the kernel.
+//! **Rules.** One longest-prefix map gives the *identity* of the other end: addresses that no rule
+//! distinguishes share one. A second gives the verdict for rule set, identity, protocol and port.
+//! The daemon resolves tiers and priorities, so the number of look-ups does not depend on the
+//! rules. A per-CPU cache holds the verdict for flows that were allowed in the last eight ticks of
+//! the kernel.
 //!
-//! **Replies** are always checked against the current rules of the opposite direction (control.md 6.3). The
-//! container's own sockets prove that an incoming packet is one. A container can make up sockets, so outgoing replies
-//! need an entry in a table that the request has made. Each container has its own tables
-//! (`weave-ebpf/src/policy/table.rs`).
+//! **Replies** are always checked against the current rules of the opposite direction (control.md
+//! 6.3). The container's own sockets prove that an incoming packet is one. A container can make up
+//! sockets, so outgoing replies need an entry in a table that the request has made. Each container
+//! has its own tables (`weave-ebpf/src/policy/table.rs`).
 //!
 //! **The host's packets** are marked where they start, by a rule in the output hook
-//! (`weave-ctl/dataplane/linux/src/gateway.rs`). Only marked packets pass without an ingress rule. What the host
-//! translates or masquerades is judged in nftables, by the ends that connection tracking knows
-//! (`weave-ctl/control/policy/src/netfilter.rs`); the relay of services judges its clients itself.
+//! (`weave-ctl/dataplane/linux/src/gateway.rs`). Only marked packets pass without an ingress rule.
+//! What the host translates or masquerades is judged in nftables, by the ends that connection
+//! tracking knows (`weave-ctl/control/policy/src/netfilter.rs`); the relay of services judges its
+//! clients itself.
 //!
-//! **Changes.** The maps hold two banks. A background task compiles a snapshot, writes its differences into the
-//! unused bank, and switches with one write. Changes that arrive meanwhile form the next snapshot. A container that
-//! comes or goes changes only the identities of its addresses, unless it needs a new identity or rule set.
+//! **Changes.** The maps hold two banks. A background task compiles a snapshot, writes its
+//! differences into the unused bank, and switches with one write. Changes that arrive meanwhile
+//! form the next snapshot. A container that comes or goes changes only the identities of its
+//! addresses, unless it needs a new identity or rule set.
 //!
-//! **New containers.** The sequence that attaches a container calls `admit` before the port comes up. It returns when
-//! this host enforces the container's rules, and the hosts whose rules can select it have confirmed its labels. Labels are
-//! gossiped even without policies, so that the first policy finds them complete.
+//! **New containers.** The sequence that attaches a container calls `admit` before the port comes
+//! up. It returns when this host enforces the container's rules, and the hosts whose rules can
+//! select it have confirmed its labels. Labels are gossiped even without policies, so that the
+//! first policy finds them complete.
 #![forbid(unsafe_code)]
 
 mod authority;

@@ -1,23 +1,24 @@
-//! Network policy as nftables rules, for the connections that this host routes or translates (control.md 6.7).
+//! Network policy as nftables rules, for the connections that this host routes or translates
+//! (control.md 6.7).
 //!
-//! The BPF programs see a packet before the host translates its destination, and after it has masqueraded its source.
-//! Only connection tracking knows the real sender and the real target. These rules judge them, for the containers of all
-//! hosts: no other host can.
+//! The BPF programs see a packet before the host translates its destination, and after it has
+//! masqueraded its source. Only connection tracking knows the real sender and the real target.
+//! These rules judge them, for the containers of all hosts: no other host can.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::ops::Range;
 
-use weave_common::policy::mark::{DENIED, TRUSTED, Text};
+use weave_common::policy::mark::{DENIED, MarkText, TRUSTED};
 
 use crate::Direction;
-use crate::block::Block;
-use crate::document::{Action, Peer, join};
+use crate::block::AddressBlock;
+use crate::document::{PolicyAction, RulePeer, join};
 use crate::rules::{ALL_PORTS, PlacedRule, RuleSet};
-use crate::selector::Match;
+use crate::selector::SelectorMatch;
 use crate::workload::{Port, has_ports};
-use crate::world::{Remote, World};
+use crate::world::{RemoteEnd, World};
 
 /// Maximum length of a comment in nftables, in bytes.
 const MAX_COMMENT: usize = 127;
@@ -29,7 +30,8 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     let mut numbers = BTreeMap::new();
     let mut jumps: BTreeMap<(Direction, &str, &str), Vec<String>> = BTreeMap::new();
 
-    // Another container can get an address of a secondary port while no daemon runs, and must not lose its own way out.
+    // Another container can get an address of a secondary port while no daemon runs, and must not
+    // lose its own way out.
     let into_bridge = format!("oifname \"{bridge}\" ");
     // Masquerading hides a client on the weave bridge from the secondary port of its target.
     let from_bridge = format!("iifname \"{bridge}\" ");
@@ -68,8 +70,8 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
         return None;
     }
 
-    let denied = Text(DENIED);
-    let trusted = Text(TRUSTED);
+    let denied = MarkText(DENIED);
+    let trusted = MarkText(TRUSTED);
     // The BPF programs see the real ends of an untranslated packet to a container.
     let _ = writeln!(
         text,
@@ -89,8 +91,9 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
         );
     }
 
-    // Masquerading is decided after the first packet was forwarded, and only the forward hook can send a reset.
-    // The daemon resets the sockets of containers, which that reset misses behind br_netfilter.
+    // Masquerading is decided after the first packet was forwarded, and only the forward hook can
+    // send a reset. The daemon resets the sockets of containers, which that reset misses behind
+    // br_netfilter.
     let _ = write!(
         text,
         "}}\nchain forward {{\ntype filter hook forward priority 10; policy accept;\n\
@@ -102,8 +105,9 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     Some(text)
 }
 
-/// Writes a chain for each tier of each of [`RuleSet::readings`]. They leave their verdict in the packet's priority mark, where a
-/// denial stays. So where labels from images leave a doubt, a `jump` tries one case, and the chain goes on with the other.
+/// Writes a chain for each tier of each of [`RuleSet::readings`]. They leave their verdict in the
+/// packet's priority mark, where a denial stays. So where labels from images leave a doubt, a
+/// `jump` tries one case, and the chain goes on with the other.
 fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
     let tiers = set
         .rules
@@ -121,31 +125,32 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
 
             let _ = writeln!(text, "chain rules{number}_{at} {{");
             if at == 0 && set.direction == Direction::Ingress {
-                let _ = writeln!(text, "meta priority set {}", Text(TRUSTED));
+                let _ = writeln!(text, "meta priority set {}", MarkText(TRUSTED));
             }
             if at == first && count + 1 < set.readings.len() {
                 let _ = writeln!(text, "jump rules{number}_{end}");
             }
 
             for placed in *tier {
-                let selects = selections.next().unwrap_or(Match::Yes);
-                let is_certain =
-                    |remote: &Remote<'_>| selects == Match::Yes && set.is_certain(placed, remote);
-                let mut write = |is_wanted: &dyn Fn(&Remote<'_>) -> bool, action: &str| {
+                let selects = selections.next().unwrap_or(SelectorMatch::Yes);
+                let is_certain = |remote: &RemoteEnd<'_>| {
+                    selects == SelectorMatch::Yes && set.is_certain(placed, remote)
+                };
+                let mut write = |is_wanted: &dyn Fn(&RemoteEnd<'_>) -> bool, action: &str| {
                     for condition in conditions(set, placed, is_wanted) {
                         let _ = writeln!(text, "{condition}{action}");
                     }
                 };
                 match placed.rule.action {
-                    _ if selects == Match::No => {}
-                    Action::Accept => write(&is_certain, "return"),
-                    Action::Pass => {
+                    _ if selects == SelectorMatch::No => {}
+                    PolicyAction::Accept => write(&is_certain, "return"),
+                    PolicyAction::Pass => {
                         if let Some(next) = &next {
                             write(&|remote| !is_certain(remote), &format!("jump {next}"));
                         }
                         write(&is_certain, &pass);
                     }
-                    Action::Deny => write(&|_| true, &denial(placed)),
+                    PolicyAction::Deny => write(&|_| true, &denial(placed)),
                 }
             }
 
@@ -164,34 +169,35 @@ fn denial(placed: &PlacedRule<'_>) -> String {
         .collect();
     format!(
         "counter meta priority set {} return comment \"{name}\"",
-        Text(DENIED)
+        MarkText(DENIED)
     )
 }
 
 /// Returns the nftables expression for the address of a connection's other end.
-fn other_end(direction: Direction, block: Block) -> String {
+fn other_end(direction: Direction, block: AddressBlock) -> String {
     match direction {
         Direction::Ingress => format!("ct original {} saddr", family(block)),
         Direction::Egress => format!("ct reply {} saddr", family(block)),
     }
 }
 
-/// Returns the matches of nftables, any of which makes a rule apply to one of the other ends that are wanted.
+/// Returns the matches of nftables, any of which makes a rule apply to one of the other ends that
+/// are wanted.
 fn conditions(
     set: &RuleSet<'_>,
     placed: &PlacedRule<'_>,
-    is_wanted: &dyn Fn(&Remote<'_>) -> bool,
+    is_wanted: &dyn Fn(&RemoteEnd<'_>) -> bool,
 ) -> Vec<String> {
     let world = set.world;
     let peers = &placed.rule.peers;
 
-    let common = placed.ports(set.subject, &Remote::outside(Block::IPV6));
+    let common = placed.ports(set.subject, &RemoteEnd::outside(AddressBlock::IPV6));
     let mut ends = Vec::new();
     if peers.is_empty() {
         ends.push((String::new(), common.clone()));
     }
     for peer in peers {
-        if let Peer::Addresses { block, except } = peer {
+        if let RulePeer::Addresses { block, except } = peer {
             let end = other_end(set.direction, *block);
             let except = join(
                 except.iter().map(|except| format!("{end} != {except} ")),
@@ -201,20 +207,22 @@ fn conditions(
         }
     }
 
-    // Only the sender's port knows its names. It has judged the same destination, unless this host translates that.
+    // Only the sender's port knows its names. It has judged the same destination, unless this host
+    // translates that.
     if peers.iter().any(|peer| peer.domain().is_some()) {
         ends.push(("ct status & dnat == 0 ".to_owned(), common.clone()));
     }
-    ends.retain(|_| is_wanted(&Remote::outside(Block::IPV6)));
+    ends.retain(|_| is_wanted(&RemoteEnd::outside(AddressBlock::IPV6)));
 
-    // A named port depends on the container at the other end, also where a block of addresses has matched it.
+    // A named port depends on the container at the other end, also where a block of addresses has
+    // matched it.
     let has_names = placed.has_named_ports();
     let mut groups: BTreeMap<_, Vec<&IpAddr>> = BTreeMap::new();
     for address in world.holders.keys().chain(world.secondary.keys()) {
         let remote = world.remote(*address);
         let is_named = peers.iter().any(|peer| {
-            (has_names || matches!(peer, Peer::Pods(_)))
-                && world.matches(peer, &remote) != Match::No
+            (has_names || matches!(peer, RulePeer::Pods(_)))
+                && world.matches(peer, &remote) != SelectorMatch::No
         });
         if ((peers.is_empty() && has_names) || is_named) && is_wanted(&remote) {
             let ports: Vec<_> = placed
@@ -258,6 +266,6 @@ fn port_match(range: &Range<u32>) -> String {
 }
 
 /// Returns the name of a block's family in nftables.
-pub(crate) fn family(block: Block) -> &'static str {
+pub(crate) fn family(block: AddressBlock) -> &'static str {
     if block.is_ipv4() { "ip" } else { "ip6" }
 }

@@ -1,7 +1,9 @@
-//! Checks and reads NetworkPolicy (networking.k8s.io/v1), ClusterNetworkPolicy (policy.networking.k8s.io/v1alpha2) and
-//! Namespace objects.
+//! Checks and reads NetworkPolicy (networking.k8s.io/v1), ClusterNetworkPolicy
+//! (policy.networking.k8s.io/v1alpha2) and Namespace objects.
 //!
-//! Each function reads one part of a document from a `Field`, so that an error names the position of the mistake. Documents that users have written are read strictly. Those from the API server may have newer fields, which are tolerated.
+//! Each function reads one part of a document from a `Field`, so that an error names the position
+//! of the mistake. Documents that users have written are read strictly. Those from the API server
+//! may have newer fields, which are tolerated.
 
 use std::ops::RangeInclusive;
 
@@ -10,18 +12,19 @@ use weave_common::policy::{SCTP, TCP, UDP};
 
 use crate::Direction;
 use crate::PolicyError;
-use crate::block::Block;
+use crate::block::AddressBlock;
 use crate::document::{
-    AUDIT_ANNOTATION, Action, Document, DocumentId, DocumentKind, NAME_LABEL, Peer, Pods, Policy,
-    Ports, Rule, Tier,
+    AUDIT_ANNOTATION, Document, DocumentId, DocumentKind, NAME_LABEL, PodSelector, Policy,
+    PolicyAction, Rule, RulePeer, RulePorts, Tier,
 };
-use crate::field::{Field, Invalid};
+use crate::field::{Field, InvalidField};
 use crate::selector::Selector;
 use crate::workload::{DEFAULT_NAMESPACE, Labels, check_name};
 
 const PORTS: RangeInclusive<u16> = 1..=u16::MAX;
 pub(crate) const PROTOCOLS: [(&str, u8); 3] = [("TCP", TCP), ("UDP", UDP), ("SCTP", SCTP)];
-/// Fields of `metadata`. Those from the fifth on are in the output of `kubectl get`, and have no meaning here.
+/// Fields of `metadata`. Those from the fifth on are in the output of `kubectl get`, and have no
+/// meaning here.
 const METADATA: [&str; 15] = [
     "name",
     "namespace",
@@ -55,11 +58,11 @@ impl Document {
     ///
     /// # Errors
     /// The first mistake.
-    pub fn parse(value: &Value) -> Result<Self, Invalid> {
+    pub fn parse(value: &Value) -> Result<Self, InvalidField> {
         Self::read(&Field::strict(value))
     }
 
-    pub(crate) fn read(root: &Field<'_>) -> Result<Self, Invalid> {
+    pub(crate) fn read(root: &Field<'_>) -> Result<Self, InvalidField> {
         let kind = root.get("kind").one_of(&[
             ("NetworkPolicy", DocumentKind::NetworkPolicy),
             ("ClusterNetworkPolicy", DocumentKind::ClusterNetworkPolicy),
@@ -70,7 +73,7 @@ impl Document {
     }
 
     /// Reads a document of a known kind. The items in the API server's lists have no field `kind`.
-    pub(crate) fn read_as(kind: DocumentKind, root: &Field<'_>) -> Result<Self, Invalid> {
+    pub(crate) fn read_as(kind: DocumentKind, root: &Field<'_>) -> Result<Self, InvalidField> {
         let [_, _, metadata, spec, _] =
             root.fields(["apiVersion", "kind", "metadata", "spec", "status"])?;
         let [name, namespace, labels, annotations, ..] = metadata.fields(METADATA)?;
@@ -143,7 +146,7 @@ pub(crate) fn peers_field(direction: Direction) -> &'static str {
     }
 }
 
-fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> {
+fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, InvalidField> {
     let [pods, types, ingress, egress] =
         spec.fields(["podSelector", "policyTypes", "ingress", "egress"])?;
 
@@ -162,7 +165,7 @@ fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> 
 
     Ok(Policy {
         priority: 0,
-        subject: Pods {
+        subject: PodSelector {
             namespaces: own.clone(),
             labels: Selector::parse(&pods)?,
         },
@@ -173,18 +176,19 @@ fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> 
     })
 }
 
-/// Reads one direction of a NetworkPolicy, and appends the rule that denies everything else. A direction that is not among `types` is validated, but yields no rules.
+/// Reads one direction of a NetworkPolicy, and appends the rule that denies everything else. A
+/// direction that is not among `types` is validated, but yields no rules.
 fn network_policy_rules(
     section: &Field<'_>,
     direction: Direction,
     types: &[Direction],
     own_namespace: &Selector,
-) -> Result<Vec<Rule>, Invalid> {
+) -> Result<Vec<Rule>, InvalidField> {
     let mut rules = section.list(|item| {
         let [peers, ports] = item.fields([peers_field(direction), "ports"])?;
         Ok(Rule {
             tier: Tier::NetworkPolicy,
-            action: Action::Accept,
+            action: PolicyAction::Accept,
             name: String::new(),
             peers: peers.list(|item| peer(item, own_namespace))?,
             ports: ports.list(port)?,
@@ -196,7 +200,7 @@ fn network_policy_rules(
 
     rules.push(Rule {
         tier: Tier::Isolation,
-        action: Action::Deny,
+        action: PolicyAction::Deny,
         name: String::new(),
         peers: Vec::new(),
         ports: Vec::new(),
@@ -204,12 +208,12 @@ fn network_policy_rules(
     Ok(rules)
 }
 
-fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<Peer, Invalid> {
+fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<RulePeer, InvalidField> {
     let [pods, namespaces, addresses] =
         field.fields(["podSelector", "namespaceSelector", "ipBlock"])?;
 
     match (pods.exists() || namespaces.exists(), addresses.exists()) {
-        (true, false) => Ok(Peer::Pods(Pods {
+        (true, false) => Ok(RulePeer::Pods(PodSelector {
             namespaces: if namespaces.exists() {
                 Selector::parse(&namespaces)?
             } else {
@@ -226,28 +230,28 @@ fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<Peer, Invalid> {
                     Err(item.invalid(format!("{inner} must be a smaller block inside {outer}")))
                 }
             })?;
-            Ok(Peer::Addresses {
+            Ok(RulePeer::Addresses {
                 block: outer,
                 except,
             })
         }
-        (false, false) if !field.is_strict => Ok(Peer::Unsupported),
+        (false, false) if !field.is_strict => Ok(RulePeer::Unsupported),
         _ => Err(field.invalid(
             "needs either ipBlock, or podSelector and/or namespaceSelector ({} selects all)",
         )),
     }
 }
 
-fn block(field: &Field<'_>) -> Result<Block, Invalid> {
+fn block(field: &Field<'_>) -> Result<AddressBlock, InvalidField> {
     let text = field.text()?;
-    Block::parse(text).ok_or_else(|| {
+    AddressBlock::parse(text).ok_or_else(|| {
         field.invalid(format!(
             "{text:?} is not an address block like 10.0.0.0/8 or fd00::/64"
         ))
     })
 }
 
-fn port(field: &Field<'_>) -> Result<Ports, Invalid> {
+fn port(field: &Field<'_>) -> Result<RulePorts, InvalidField> {
     let [protocol, first, last] = field.fields(["protocol", "port", "endPort"])?;
     let protocol = if protocol.exists() {
         protocol.one_of(&PROTOCOLS)?
@@ -259,8 +263,8 @@ fn port(field: &Field<'_>) -> Result<Ports, Invalid> {
         Value::Null | Value::String(_) if last.exists() => {
             Err(last.invalid("needs a port with a number"))
         }
-        Value::Null => Ok(Ports::Range(protocol, 0..=u16::MAX)),
-        Value::String(_) => Ok(Ports::Named(
+        Value::Null => Ok(RulePorts::Range(protocol, 0..=u16::MAX)),
+        Value::String(_) => Ok(RulePorts::Named(
             Some(protocol),
             first.validated_text(check_port_name)?,
         )),
@@ -268,9 +272,9 @@ fn port(field: &Field<'_>) -> Result<Ports, Invalid> {
     }
 }
 
-fn range(protocol: u8, first: &Field<'_>, last: &Field<'_>) -> Result<Ports, Invalid> {
+fn range(protocol: u8, first: &Field<'_>, last: &Field<'_>) -> Result<RulePorts, InvalidField> {
     let first = first.number(PORTS)?;
-    Ok(Ports::Range(
+    Ok(RulePorts::Range(
         protocol,
         first..=last.number(first..=u16::MAX)?,
     ))
@@ -284,7 +288,7 @@ fn check_port_name(text: &str) -> Result<(), PolicyError> {
     }
 }
 
-fn cluster_policy(spec: &Field<'_>) -> Result<Policy, Invalid> {
+fn cluster_policy(spec: &Field<'_>) -> Result<Policy, InvalidField> {
     let [tier, priority, subject, ingress, egress] =
         spec.fields(["tier", "priority", "subject", "ingress", "egress"])?;
     let tier = tier.one_of(&[("Admin", Tier::Admin), ("Baseline", Tier::Baseline)])?;
@@ -304,7 +308,7 @@ fn cluster_policy(spec: &Field<'_>) -> Result<Policy, Invalid> {
 fn choice<'a, const N: usize>(
     field: &Field<'a>,
     names: [&'static str; N],
-) -> Result<(&'static str, Field<'a>), Invalid> {
+) -> Result<(&'static str, Field<'a>), InvalidField> {
     let mut given = names
         .into_iter()
         .zip(field.fields(names)?)
@@ -315,31 +319,31 @@ fn choice<'a, const N: usize>(
     }
 }
 
-fn cluster_pods(name: &str, field: &Field<'_>) -> Result<Pods, Invalid> {
+fn cluster_pods(name: &str, field: &Field<'_>) -> Result<PodSelector, InvalidField> {
     if name == "namespaces" {
-        return Ok(Pods {
+        return Ok(PodSelector {
             namespaces: Selector::parse(field)?,
             labels: Selector::default(),
         });
     }
 
     let [namespaces, labels] = field.fields(["namespaceSelector", "podSelector"])?;
-    Ok(Pods {
+    Ok(PodSelector {
         namespaces: Selector::parse(&namespaces)?,
         labels: Selector::parse(&labels)?,
     })
 }
 
-fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<Rule, Invalid> {
+fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<Rule, InvalidField> {
     let [name, action, peers, protocols] =
         field.fields(["name", "action", peers_field(direction), "protocols"])?;
 
     let mut rule = Rule {
         tier,
         action: action.one_of(&[
-            ("Accept", Action::Accept),
-            ("Deny", Action::Deny),
-            ("Pass", Action::Pass),
+            ("Accept", PolicyAction::Accept),
+            ("Deny", PolicyAction::Deny),
+            ("Pass", PolicyAction::Pass),
         ])?,
         name: if name.exists() {
             name.text()?.escape_debug().take(100).collect()
@@ -356,55 +360,58 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
 
     // A container could avoid a denial by not resolving the name.
     let has_domains = rule.peers.iter().any(|peer| peer.domain().is_some());
-    if has_domains && (direction, rule.action) != (Direction::Egress, Action::Accept) {
+    if has_domains && (direction, rule.action) != (Direction::Egress, PolicyAction::Accept) {
         return Err(
             peers.invalid("may have domainNames only in an egress rule with the action Accept")
         );
     }
 
     // The API demands that a rule with an unknown type of peer fails closed.
-    if rule.action != Action::Accept && rule.peers.contains(&Peer::Unsupported) {
-        rule.action = Action::Deny;
+    if rule.action != PolicyAction::Accept && rule.peers.contains(&RulePeer::Unsupported) {
+        rule.action = PolicyAction::Deny;
         rule.peers = Vec::new();
     }
 
     Ok(rule)
 }
 
-fn cluster_peers(field: &Field<'_>) -> Result<Vec<Peer>, Invalid> {
+fn cluster_peers(field: &Field<'_>) -> Result<Vec<RulePeer>, InvalidField> {
     match choice(
         field,
         ["namespaces", "pods", "nodes", "networks", "domainNames"],
     ) {
-        Ok(("networks", list)) => list.list(|item| block(item).map(Peer::from)),
+        Ok(("networks", list)) => list.list(|item| block(item).map(RulePeer::from)),
         // Pods do not ask WeaveDNS, so their names would open nothing.
-        Ok(("domainNames", _)) if !field.is_strict => Ok(vec![Peer::Unsupported]),
+        Ok(("domainNames", _)) if !field.is_strict => Ok(vec![RulePeer::Unsupported]),
         Ok(("domainNames", list)) => list.list(|item| {
             let pattern = item
                 .text()?
                 .parse()
                 .map_err(|why: PolicyError| item.invalid(why.to_string()))?;
-            Ok(Peer::Domain(pattern))
+            Ok(RulePeer::Domain(pattern))
         }),
-        Ok(("nodes", labels)) => Ok(vec![Peer::Nodes(Selector::parse(&labels)?)]),
-        Ok((name, pods)) => Ok(vec![Peer::Pods(cluster_pods(name, &pods)?)]),
-        Err(_) if !field.is_strict => Ok(vec![Peer::Unsupported]),
+        Ok(("nodes", labels)) => Ok(vec![RulePeer::Nodes(Selector::parse(&labels)?)]),
+        Ok((name, pods)) => Ok(vec![RulePeer::Pods(cluster_pods(name, &pods)?)]),
+        Err(_) if !field.is_strict => Ok(vec![RulePeer::Unsupported]),
         Err(error) => Err(error),
     }
 }
 
-fn cluster_ports(field: &Field<'_>) -> Result<Ports, Invalid> {
+fn cluster_ports(field: &Field<'_>) -> Result<RulePorts, InvalidField> {
     let (name, field) = choice(field, ["tcp", "udp", "sctp", "destinationNamedPort"])?;
     let Some(&(_, protocol)) = PROTOCOLS
         .iter()
         .find(|(known, _)| known.eq_ignore_ascii_case(name))
     else {
-        return Ok(Ports::Named(None, field.validated_text(check_port_name)?));
+        return Ok(RulePorts::Named(
+            None,
+            field.validated_text(check_port_name)?,
+        ));
     };
 
     let [port] = field.fields(["destinationPort"])?;
     if !port.exists() {
-        return Ok(Ports::Range(protocol, 0..=u16::MAX));
+        return Ok(RulePorts::Range(protocol, 0..=u16::MAX));
     }
 
     match choice(&port, ["number", "range"])? {

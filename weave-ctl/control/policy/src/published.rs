@@ -1,10 +1,12 @@
 //! Ports that Docker publishes (control.md 6.9).
 //!
-//! Docker translates most connections to them, so the container's port sees the real client. Those of local containers and of
-//! IPv6 clients end at `docker-proxy` instead, which connects again as the host. They are judged before they reach it.
+//! Docker translates most connections to them, so the container's port sees the real client. Those
+//! of local containers and of IPv6 clients end at `docker-proxy` instead, which connects again as
+//! the host. They are judged before they reach it.
 //!
-//! A container on another host arrives with the address of that host. So its own host applies the denials of the tier `Admin`.
-//! Docker tells a port that it has chosen only after the server has started. Until then, denials hold for all ports of that host.
+//! A container on another host arrives with the address of that host. So its own host applies the
+//! denials of the tier `Admin`. Docker tells a port that it has chosen only after the server has
+//! started. Until then, denials hold for all ports of that host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -13,14 +15,15 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::Direction;
-use crate::block::Block;
-use crate::document::{Action, Peer, Tier, join};
+use crate::block::AddressBlock;
+use crate::document::{PolicyAction, RulePeer, Tier, join};
 use crate::netfilter::family;
 use crate::rules::{Decision, RuleSet};
 use crate::workload::{Port, has_ports};
-use crate::world::{Remote, World};
+use crate::world::{RemoteEnd, World};
 
-/// Maximum number of a container's published ports that other hosts follow. IPv4 and IPv6 count separately.
+/// Maximum number of a container's published ports that other hosts follow. IPv4 and IPv6 count
+/// separately.
 const MAX_ANNOUNCED: usize = 128;
 
 /// Port of a container at an address of its host (`docker run --publish`).
@@ -64,10 +67,11 @@ impl World {
             .iter()
             .flat_map(|document| &document.policy)
             .flat_map(|policy| policy.rules.iter().flatten())
-            .any(|rule| rule.tier == Tier::Admin && rule.action == Action::Deny)
+            .any(|rule| rule.tier == Tier::Admin && rule.action == PolicyAction::Deny)
     }
 
-    /// Adds the ports that another host, which has the addresses `host`, publishes for its container at `server`.
+    /// Adds the ports that another host, which has the addresses `host`, publishes for its
+    /// container at `server`.
     pub fn add_published_elsewhere(
         &mut self,
         host: &BTreeSet<IpAddr>,
@@ -93,7 +97,8 @@ impl World {
         }
     }
 
-    /// Returns the server behind a port of another host from which a local container is kept, with the direction of the rule.
+    /// Returns the server behind a port of another host from which a local container is kept, with
+    /// the direction of the rule.
     pub(crate) fn denial_elsewhere(
         &self,
         client: IpAddr,
@@ -121,7 +126,8 @@ impl World {
             })
     }
 
-    /// Returns the weave address of the container that is published at an address and port of this host, and its own port.
+    /// Returns the weave address of the container that is published at an address and port of this
+    /// host, and its own port.
     #[must_use]
     pub fn published_at(&self, address: IpAddr, port: Port) -> Option<(IpAddr, Port)> {
         let (published, server) =
@@ -138,8 +144,8 @@ impl World {
         Some((*server, published.target))
     }
 
-    /// Returns whether a rule of the tier `Admin` keeps a client from a server. The client's other egress rules apply to the
-    /// address that it has connected to.
+    /// Returns whether a rule of the tier `Admin` keeps a client from a server. The client's other
+    /// egress rules apply to the address that it has connected to.
     pub(crate) fn admin_denies(&self, direction: Direction, ends: [IpAddr; 2], port: Port) -> bool {
         self.admin_denies_between(direction, &ends.map(|address| self.remote(address)), port)
     }
@@ -147,7 +153,7 @@ impl World {
     fn admin_denies_between(
         &self,
         direction: Direction,
-        [client, server]: &[Remote<'_>; 2],
+        [client, server]: &[RemoteEnd<'_>; 2],
         port: Port,
     ) -> bool {
         let (own, other) = match direction {
@@ -163,7 +169,8 @@ impl World {
     }
 }
 
-/// Returns the chain of an `inet` table that closes published ports of other hosts to local containers; `None` if all are open.
+/// Returns the chain of an `inet` table that closes published ports of other hosts to local
+/// containers; `None` if all are open.
 #[must_use]
 pub fn chain_for_other_hosts(world: &World) -> Option<String> {
     // Elements of sets, by the expression that each set is matched with.
@@ -203,13 +210,15 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
     Some(text + "}\n")
 }
 
-/// Returns the name of the chain with the published ports of one container, by the interface index of its port.
+/// Returns the name of the chain with the published ports of one container, by the interface index
+/// of its port.
 #[must_use]
 pub fn chain_of(ifindex: u32) -> String {
     format!("ports_of{ifindex}")
 }
 
-/// Interfaces on which packets reach the host from weave addresses that have been checked at their ports.
+/// Interfaces on which packets reach the host from weave addresses that have been checked at their
+/// ports.
 #[derive(Clone, Copy)]
 pub struct CheckedInterfaces<'a> {
     /// Name of the weave bridge.
@@ -218,8 +227,8 @@ pub struct CheckedInterfaces<'a> {
     pub gateway_group: u32,
 }
 
-/// Returns the chains of an `inet` table that drop the forbidden clients of `docker-proxy`, and those that pose as a container;
-/// `None` if all clients are allowed.
+/// Returns the chains of an `inet` table that drop the forbidden clients of `docker-proxy`, and
+/// those that pose as a container; `None` if all clients are allowed.
 #[must_use]
 pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
     let mut bodies = Vec::new();
@@ -278,9 +287,10 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
     (!bodies.is_empty()).then(|| text + &impostor_chain(world, checked, &restricted))
 }
 
-/// Returns the chain that lets a container's address reach the `restricted` ports only from that container's side. Anybody on
-/// the LAN, or on a bridge of Docker, can write it into a packet. Nor may a container there pose as an outside client.
-/// The chain runs before Docker translates the destination.
+/// Returns the chain that lets a container's address reach the `restricted` ports only from that
+/// container's side. Anybody on the LAN, or on a bridge of Docker, can write it into a packet. Nor
+/// may a container there pose as an outside client. The chain runs before Docker translates the
+/// destination.
 fn impostor_chain(
     world: &World,
     checked: CheckedInterfaces<'_>,
@@ -327,11 +337,12 @@ fn source_rules<'a>(sources: impl Iterator<Item = &'a IpAddr>, rest: &str) -> St
     rules
 }
 
-/// Returns the rules for the clients of one family, the most specific first; `None` if all are allowed.
+/// Returns the rules for the clients of one family, the most specific first; `None` if all are
+/// allowed.
 fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Option<String> {
     let set = RuleSet::for_forwarding(world, world.workload(server)?, Direction::Ingress);
     let is_refused =
-        |client: &Remote<'_>| matches!(set.decide_for(client, port), Decision::Denied(_));
+        |client: &RemoteEnd<'_>| matches!(set.decide_for(client, port), Decision::Denied(_));
     let own = world.addresses_beside(server);
     let is_denied = |client: &&IpAddr| {
         !own.contains(client)
@@ -346,10 +357,14 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
     let mut verdicts = vec![(join(denied, ", "), true), (join(allowed, ", "), false)];
     verdicts.retain(|(addresses, _)| !addresses.is_empty());
 
-    let all = if is_ipv4 { Block::IPV4 } else { Block::IPV6 };
+    let all = if is_ipv4 {
+        AddressBlock::IPV4
+    } else {
+        AddressBlock::IPV6
+    };
     let mut blocks = BTreeSet::from([all]);
     for peer in set.rules.iter().flat_map(|placed| &placed.rule.peers) {
-        if let Peer::Addresses { block, except } = peer {
+        if let RulePeer::Addresses { block, except } = peer {
             blocks.extend(
                 except
                     .iter()
@@ -364,7 +379,7 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
         blocks
             .into_iter()
             .rev()
-            .map(|block| (block.to_string(), is_refused(&Remote::outside(block)))),
+            .map(|block| (block.to_string(), is_refused(&RemoteEnd::outside(block)))),
     );
 
     if !verdicts.iter().any(|(_, is_denied)| *is_denied) {

@@ -1,5 +1,5 @@
-//! Quarantine of a container whose address other hosts may still attribute to an earlier holder (control.md 6.4). It is a
-//! generated document whose rules come before all others.
+//! Quarantine of a container whose address other hosts may still attribute to an earlier holder
+//! (control.md 6.4). It is a generated document whose rules come before all others.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,16 +9,17 @@ use serde::{Deserialize, Serialize};
 use weave_types::address::IpNetwork;
 
 use crate::Direction;
-use crate::block::Block;
-use crate::document::{Action, Document, DocumentKind, Peer, Rule, Tier};
+use crate::block::AddressBlock;
+use crate::document::{Document, DocumentKind, PolicyAction, Rule, RulePeer, Tier};
 use crate::workload::Workload;
 use crate::world::World;
 
 /// Statement of a host about the holder of one of its addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct HolderClaim {
     pub address: IpAddr,
-    /// [`Holder::instance`](crate::world::Holder::instance) of the container, or any other number for the host itself.
+    /// [`AddressHolder::instance`](crate::world::AddressHolder::instance) of the container, or any
+    /// other number for the host itself.
     pub instance: u64,
 }
 
@@ -44,7 +45,7 @@ impl UnconfirmedHost {
         // A rule without peers would apply to everybody.
         (!self.networks.is_empty()).then(|| Rule {
             tier: Tier::Admin,
-            action: Action::Deny,
+            action: PolicyAction::Deny,
             name: format!(
                 "until host {} confirms the new holder of the address",
                 self.name
@@ -52,7 +53,7 @@ impl UnconfirmedHost {
             peers: self
                 .networks
                 .iter()
-                .map(|network| Peer::from(Block::from(*network)))
+                .map(|network| RulePeer::from(AddressBlock::from(*network)))
                 .collect(),
             ports: Vec::new(),
         })
@@ -77,8 +78,9 @@ impl World {
         self.quarantines.push(Quarantine { workload, document });
     }
 
-    /// Returns the generated documents for a container of this snapshot. No selector could tell it from others with the same
-    /// labels, so `workload` must be the snapshot's own value, not a copy.
+    /// Returns the generated documents for a container of this snapshot. No selector could tell it
+    /// from others with the same labels, so `workload` must be the snapshot's own value, not a
+    /// copy.
     pub(crate) fn quarantines_of<'a>(
         &'a self,
         workload: &'a Workload,
@@ -91,7 +93,7 @@ impl World {
 
     /// Returns whether the snapshot gives the address of a claim to no other container.
     #[must_use]
-    pub fn agrees_with(&self, claim: &Claim) -> bool {
+    pub fn agrees_with(&self, claim: &HolderClaim) -> bool {
         let holder = self.holders.get(&claim.address);
         holder.is_none_or(|holder| holder.instance == claim.instance)
     }

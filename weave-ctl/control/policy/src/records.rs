@@ -1,7 +1,9 @@
-//! Records that all hosts share by gossip: policy documents, and the labels and addresses of containers (control.md
-//! 6.4).
+//! Records that all hosts share by gossip: policy documents, and the labels and addresses of
+//! containers (control.md 6.4).
 //!
-//! Each record is one line of JSON, signed if the cluster has host keys. Of two records with the same key, the later version wins. This module validates, merges and expires records, and limits the space that each origin may take.
+//! Each record is one line of JSON, signed if the cluster has host keys. Of two records with the
+//! same key, the later version wins. This module validates, merges and expires records, and limits
+//! the space that each origin may take.
 
 mod publishing;
 
@@ -11,33 +13,36 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weave_membership::roster::{Credentials, PublicKey, Purpose};
+use weave_membership::roster::{Credentials, PublicKey, SignaturePurpose};
 use weave_mesh::reconcile::{Checksum, Version, hash};
-use weave_mesh::records::{Limits, Provenance, Shares, Standing, highest_timestamp};
+use weave_mesh::records::{
+    ChannelLimits, OriginShares, OriginStanding, Provenance, highest_timestamp,
+};
 use weave_types::name::PeerName;
 
 use crate::PolicyError;
 use crate::document::{Document, DocumentId};
 use crate::workload::{Workload, check_name};
 
-/// Number of records among which a host divides its containers. Because the number is fixed, ended containers leave no
-/// tombstones behind.
+/// Number of records among which a host divides its containers. Because the number is fixed, ended
+/// containers leave no tombstones behind.
 pub(crate) const BUCKETS: u8 = 16;
 /// Maximum size of one encoded record, in bytes.
 const MAX_RECORD: usize = 2 << 20;
 /// Limits of the channel, in bytes.
-pub(crate) const LIMITS: Limits = Limits {
+pub(crate) const LIMITS: ChannelLimits = ChannelLimits {
     per_origin: 32 << 20,
     total: 64 << 20,
     reserve: 8 << 20,
-    ..Limits::NO_RECORDS
+    ..ChannelLimits::NO_RECORDS
 };
 /// Memory that a record takes besides its content, in bytes.
 const OVERHEAD: usize = 512;
 pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
 /// Age at which the containers of an absent host are forgotten. Each host renews its records daily.
 const ABSENT_MS: u64 = 7 * DAY_MS;
-/// Age at which the deletion of a document is forgotten. A host that returns later brings the document back.
+/// Age at which the deletion of a document is forgotten. A host that returns later brings the
+/// document back.
 const DELETED_MS: u64 = 365 * DAY_MS;
 
 /// Interface of a container.
@@ -45,16 +50,19 @@ const DELETED_MS: u64 = 365 * DAY_MS;
 pub struct Endpoint {
     #[serde(with = "crate::workload::shared")]
     pub workload: Arc<Workload>,
-    /// UID of the Kubernetes pod, or empty if the runtime gave none. The labels of a pod come from the API server.
+    /// UID of the Kubernetes pod, or empty if the runtime gave none. The labels of a pod come from
+    /// the API server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
     pub addresses: Vec<IpAddr>,
-    /// Time of the attachment in Unix milliseconds. It decides between equally credible claims to an address.
+    /// Time of the attachment in Unix milliseconds. It decides between equally credible claims to
+    /// an address.
     pub since: u64,
     /// Names of the container's interfaces on which no rule can be enforced (control.md 6.9).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfiltered: Vec<String>,
-    /// Ports that Docker publishes for the container. Other hosts are told of [some](crate::published::announced).
+    /// Ports that Docker publishes for the container. Other hosts are told of
+    /// [some](crate::published::announced).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<crate::published::PublishedPort>,
 }
@@ -91,9 +99,9 @@ impl Endpoint {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Content {
-    /// `run`: UID of the daemon that has published the endpoints; 0 if the record is empty. `forwards`: see
-    /// [`Records::forwards`]; only in the first bucket.
+enum RecordContent {
+    /// `run`: UID of the daemon that has published the endpoints; 0 if the record is empty.
+    /// `forwards`: see [`PolicyRecords::forwards`]; only in the first bucket.
     Endpoints {
         bucket: u8,
         endpoints: Vec<Endpoint>,
@@ -102,8 +110,8 @@ enum Content {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         forwards: bool,
     },
-    /// `file`: name of the file in the origin's policy directory, or `None` for `policy apply`. `source`: `None` once
-    /// deleted.
+    /// `file`: name of the file in the origin's policy directory, or `None` for `policy apply`.
+    /// `source`: `None` once deleted.
     Document {
         id: DocumentId,
         file: Option<String>,
@@ -117,10 +125,10 @@ pub(crate) struct PolicyRecord {
     pub(crate) origin: PeerName,
     /// Unix milliseconds, or one more than the version that the record replaces.
     version: u64,
-    content: Content,
+    content: RecordContent,
 }
 
-impl Content {
+impl RecordContent {
     fn key(&self, origin: PeerName) -> u64 {
         let name = match self {
             Self::Endpoints { bucket, .. } => return bucket_key(origin, *bucket),
@@ -136,7 +144,7 @@ fn bucket_key(origin: PeerName, bucket: u8) -> u64 {
 }
 
 /// Checked record.
-pub(crate) struct Entry {
+pub(crate) struct CheckedRecord {
     pub(crate) record: PolicyRecord,
     /// Encoded record, as its origin wrote it.
     pub(crate) line: String,
@@ -146,7 +154,7 @@ pub(crate) struct Entry {
     pub(crate) document: Option<Arc<Document>>,
 }
 
-impl Entry {
+impl CheckedRecord {
     /// Checks a record. `now`: the time in Unix milliseconds.
     pub(crate) fn decode(line: &str, now: u64) -> Result<Self, PolicyError> {
         if line.len() > MAX_RECORD {
@@ -160,7 +168,7 @@ impl Entry {
         }
 
         let (is_valid, document) = match &mut record.content {
-            Content::Endpoints {
+            RecordContent::Endpoints {
                 bucket, endpoints, ..
             } => (
                 *bucket < BUCKETS
@@ -169,7 +177,7 @@ impl Entry {
                         .all(|endpoint| endpoint.workload.is_printable()),
                 None,
             ),
-            Content::Document { id, file, source } => {
+            RecordContent::Document { id, file, source } => {
                 let document = source.take().as_ref().map(Document::parse).transpose()?;
                 let is_named = document
                     .as_ref()
@@ -188,7 +196,7 @@ impl Entry {
         let line = line.to_owned();
         is_valid
             .then_some(Self {
-                signer: Purpose::Policy.signer(&line),
+                signer: SignaturePurpose::Policy.signer(&line),
                 record,
                 line,
                 version,
@@ -209,48 +217,50 @@ impl Entry {
         self.version > other.version
     }
 
-    /// Returns whether the record is old enough to be forgotten, given the `standing` of its origin.
-    pub(crate) fn has_expired(&self, now_ms: u64, standing: Standing) -> bool {
+    /// Returns whether the record is old enough to be forgotten, given the `standing` of its
+    /// origin.
+    pub(crate) fn has_expired(&self, now_ms: u64, standing: OriginStanding) -> bool {
         let age = now_ms.saturating_sub(self.record.version);
         match self.record.content {
-            Content::Endpoints { .. } => match standing {
-                Standing::Present => false,
-                Standing::Absent => age > ABSENT_MS,
+            RecordContent::Endpoints { .. } => match standing {
+                OriginStanding::Present => false,
+                OriginStanding::Absent => age > ABSENT_MS,
                 // A version in the future would never grow old.
-                Standing::Stranger => now_ms.abs_diff(self.record.version) > ABSENT_MS,
+                OriginStanding::Stranger => now_ms.abs_diff(self.record.version) > ABSENT_MS,
             },
-            Content::Document { .. } => self.document.is_none() && age > DELETED_MS,
+            RecordContent::Document { .. } => self.document.is_none() && age > DELETED_MS,
         }
     }
 
     pub(crate) fn endpoints(&self) -> &[Endpoint] {
         match &self.record.content {
-            Content::Endpoints { endpoints, .. } => endpoints,
-            Content::Document { .. } => &[],
+            RecordContent::Endpoints { endpoints, .. } => endpoints,
+            RecordContent::Document { .. } => &[],
         }
     }
 
     fn forwards(&self) -> bool {
         matches!(
             self.record.content,
-            Content::Endpoints { forwards: true, .. }
+            RecordContent::Endpoints { forwards: true, .. }
         )
     }
 
-    /// Returns whether the record says anything about its origin, unlike a document or a withdrawal.
+    /// Returns whether the record says anything about its origin, unlike a document or a
+    /// withdrawal.
     pub(crate) fn describes_host(&self) -> bool {
         self.forwards() || !self.endpoints().is_empty()
     }
 
     pub(crate) fn document_id(&self) -> Option<&DocumentId> {
         match &self.record.content {
-            Content::Document { id, .. } => Some(id),
-            Content::Endpoints { .. } => None,
+            RecordContent::Document { id, .. } => Some(id),
+            RecordContent::Endpoints { .. } => None,
         }
     }
 
-    fn published(&self) -> Option<Published<'_>> {
-        Some(Published {
+    fn published(&self) -> Option<PublishedDocument<'_>> {
+        Some(PublishedDocument {
             document: self.document.as_ref()?,
             origin: self.record.origin,
             file: self.file(),
@@ -259,14 +269,14 @@ impl Entry {
 
     fn file(&self) -> Option<&str> {
         match &self.record.content {
-            Content::Document { file, .. } => file.as_deref(),
-            Content::Endpoints { .. } => None,
+            RecordContent::Document { file, .. } => file.as_deref(),
+            RecordContent::Endpoints { .. } => None,
         }
     }
 }
 
 /// Document with the host and the file from which it comes.
-pub struct Published<'a> {
+pub struct PublishedDocument<'a> {
     pub document: &'a Arc<Document>,
     /// Host on which it was published.
     pub origin: PeerName,
@@ -275,17 +285,20 @@ pub struct Published<'a> {
 }
 
 /// Copy of all hosts' records. Times are Unix milliseconds.
-pub struct Records {
+pub struct PolicyRecords {
     pub(crate) own: PeerName,
-    /// UID of this daemon in the topology, which shows other hosts that its containers are published by a live daemon.
+    /// UID of this daemon in the topology, which shows other hosts that its containers are
+    /// published by a live daemon.
     pub run: u64,
-    /// Whether this host has an address on the network, and so can forward connections. It is published with the containers.
+    /// Whether this host has an address on the network, and so can forward connections. It is
+    /// published with the containers.
     pub forwards: bool,
-    pub(crate) entries: BTreeMap<u64, Entry>,
+    pub(crate) entries: BTreeMap<u64, CheckedRecord>,
     pub(crate) checksum: Checksum,
-    /// Keys of the records of each document: one for `policy apply`, and one for each host that has it in its directory.
+    /// Keys of the records of each document: one for `policy apply`, and one for each host that has
+    /// it in its directory.
     by_document: BTreeMap<DocumentId, BTreeSet<u64>>,
-    pub(crate) shares: Shares,
+    pub(crate) shares: OriginShares,
     /// Keys of the records that this host has changed and not sent yet.
     pub(crate) unsent: BTreeSet<u64>,
     /// Keys of all records that have changed since [`Self::take_changes`].
@@ -296,7 +309,7 @@ pub struct Records {
     pub(crate) has_refused: bool,
 }
 
-impl Records {
+impl PolicyRecords {
     /// Starts with the lines that [`Self::take_changes`] returned to an earlier daemon.
     pub fn restore<'a>(own: PeerName, now: u64, saved: impl Iterator<Item = &'a str>) -> Self {
         let (entries, by_document, unsent, changes) = Default::default();
@@ -307,7 +320,7 @@ impl Records {
             entries,
             checksum: Checksum::default(),
             by_document,
-            shares: Shares::new(own, LIMITS),
+            shares: OriginShares::new(own, LIMITS),
             unsent,
             changes,
             credentials: None,
@@ -315,7 +328,7 @@ impl Records {
         };
 
         for line in saved {
-            match Entry::decode(line, now) {
+            match CheckedRecord::decode(line, now) {
                 Ok(entry) => records.set(entry.key(), Some(entry)),
                 Err(why) => {
                     tracing::warn!(error = %why, "skipping a saved record of network policy")
@@ -327,7 +340,8 @@ impl Records {
         records
     }
 
-    /// Returns the keys of the records that have changed, each with its encoding, or `None` if it is gone.
+    /// Returns the keys of the records that have changed, each with its encoding, or `None` if it
+    /// is gone.
     pub fn take_changes(&mut self) -> Vec<(u64, Option<String>)> {
         std::mem::take(&mut self.changes)
             .into_iter()
@@ -338,7 +352,7 @@ impl Records {
     /// Adds a record unless a newer one is there; returns whether it was added.
     pub(crate) fn merge(
         &mut self,
-        entry: Entry,
+        entry: CheckedRecord,
         provenance: Provenance,
     ) -> Result<bool, PolicyError> {
         let origin = entry.record.origin;
@@ -347,7 +361,8 @@ impl Records {
             return Ok(false);
         }
 
-        // Keys are hashes, so a member could choose a name for which its record takes the place of another.
+        // Keys are hashes, so a member could choose a name for which its record takes the place of
+        // another.
         let displaces_other = known.is_some_and(|known| {
             known.document_id() != entry.document_id()
                 || (entry.document_id().is_none() && known.record.origin != origin)
@@ -357,7 +372,8 @@ impl Records {
             return Err(PolicyError::Unauthorised);
         }
 
-        // This host must see the version of a forged list of its containers in order to correct it. There are only few.
+        // This host must see the version of a forged list of its containers in order to correct it.
+        // There are only few.
         if origin != self.own || entry.document_id().is_some() {
             self.check_room(origin, std::slice::from_ref(&entry), provenance)?;
         }
@@ -369,16 +385,16 @@ impl Records {
     fn check_room(
         &self,
         origin: PeerName,
-        new: &[Entry],
+        new: &[CheckedRecord],
         provenance: Provenance,
     ) -> Result<(), PolicyError> {
         let replaced: usize = new
             .iter()
             .filter_map(|entry| self.entries.get(&entry.key()))
             .filter(|entry| entry.record.origin == origin)
-            .map(Entry::size)
+            .map(CheckedRecord::size)
             .sum();
-        let added: usize = new.iter().map(Entry::size).sum();
+        let added: usize = new.iter().map(CheckedRecord::size).sum();
         let more = added.saturating_sub(replaced);
 
         if self.shares.admits(origin, more, provenance) {
@@ -391,7 +407,7 @@ impl Records {
         }
     }
 
-    pub(crate) fn set(&mut self, key: u64, entry: Option<Entry>) {
+    pub(crate) fn set(&mut self, key: u64, entry: Option<CheckedRecord>) {
         self.changes.insert(key);
 
         // The new record is counted first, so that its origin keeps its standing.
@@ -420,14 +436,14 @@ impl Records {
         }
     }
 
-    pub(crate) fn own_entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn own_entries(&self) -> impl Iterator<Item = &CheckedRecord> {
         self.entries
             .values()
             .filter(|entry| entry.record.origin == self.own)
     }
 
     /// Returns the records with this host's containers.
-    pub(crate) fn own_containers(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn own_containers(&self) -> impl Iterator<Item = &CheckedRecord> {
         (0..BUCKETS).filter_map(|bucket| self.entries.get(&bucket_key(self.own, bucket)))
     }
 
@@ -436,13 +452,14 @@ impl Records {
     /// # Errors
     /// [`PolicyError::NotAdmin`] if this host may not withdraw that host's records.
     pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), PolicyError> {
-        // The news may be forged. Another host corrects the withdrawal, but this one would not notice its own.
+        // The news may be forged. Another host corrects the withdrawal, but this one would not
+        // notice its own.
         if host == self.own {
             return Ok(());
         }
 
         let withdrawals = (0..BUCKETS)
-            .map(|bucket| Content::Endpoints {
+            .map(|bucket| RecordContent::Endpoints {
                 bucket,
                 endpoints: Vec::new(),
                 run: 0,
@@ -451,7 +468,7 @@ impl Records {
             .filter(|content| {
                 self.entries
                     .get(&content.key(host))
-                    .is_some_and(Entry::describes_host)
+                    .is_some_and(CheckedRecord::describes_host)
             })
             .collect();
         self.publish(now, host, withdrawals)
@@ -463,19 +480,20 @@ impl Records {
             entry.has_expired(now, self.standing(entry.record.origin)) && !self.hides_file(entry)
         });
 
-        for key in old.map(Entry::key).collect::<Vec<_>>() {
+        for key in old.map(CheckedRecord::key).collect::<Vec<_>>() {
             self.set(key, None);
         }
     }
 
-    /// Returns whether a record from a command shares its document with another record. Such a deletion must not expire, because the other record would come back into force.
-    fn hides_file(&self, entry: &Entry) -> bool {
+    /// Returns whether a record from a command shares its document with another record. Such a
+    /// deletion must not expire, because the other record would come back into force.
+    fn hides_file(&self, entry: &CheckedRecord) -> bool {
         let keys = entry.document_id().and_then(|id| self.by_document.get(id));
         entry.file().is_none() && keys.is_some_and(|keys| keys.len() > 1)
     }
 
     /// Returns the documents in force, ordered by their IDs.
-    pub fn documents(&self) -> impl Iterator<Item = Published<'_>> {
+    pub fn documents(&self) -> impl Iterator<Item = PublishedDocument<'_>> {
         self.by_document.values().filter_map(|keys| {
             // A deleted file withdraws only its own publication.
             self.without_orphans(keys)
@@ -486,8 +504,9 @@ impl Records {
         })
     }
 
-    /// Returns the documents in directories that a later `policy apply` or `policy delete` has put out of force.
-    pub fn overridden_files(&self) -> impl Iterator<Item = Published<'_>> {
+    /// Returns the documents in directories that a later `policy apply` or `policy delete` has put
+    /// out of force.
+    pub fn overridden_files(&self) -> impl Iterator<Item = PublishedDocument<'_>> {
         self.by_document.values().flat_map(|keys| {
             let entries = self.without_orphans(keys);
             let command = entries.iter().copied().find(|entry| entry.file().is_none());
@@ -498,19 +517,20 @@ impl Records {
                         command.is_newer_than(file) && command.document != file.document
                     })
                 })
-                .filter_map(Entry::published)
+                .filter_map(CheckedRecord::published)
         })
     }
 
-    /// Returns the other hosts that have containers or forward, each with the UID of the daemon that has published that.
+    /// Returns the other hosts that have containers or forward, each with the UID of the daemon
+    /// that has published that.
     #[must_use]
     pub fn hosts(&self) -> BTreeMap<PeerName, u64> {
         self.entries
             .values()
             .filter(|entry| entry.describes_host())
-            .filter_map(|Entry { record, .. }| match &record.content {
-                Content::Endpoints { run, .. } => Some((record.origin, *run)),
-                Content::Document { .. } => None,
+            .filter_map(|CheckedRecord { record, .. }| match &record.content {
+                RecordContent::Endpoints { run, .. } => Some((record.origin, *run)),
+                RecordContent::Document { .. } => None,
             })
             .filter(|(host, _)| *host != self.own)
             .collect()

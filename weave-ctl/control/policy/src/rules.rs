@@ -1,6 +1,9 @@
-//! Policy evaluation: the ordered rules of a container, and the one that decides about a connection.
+//! Policy evaluation: the ordered rules of a container, and the one that decides about a
+//! connection.
 //!
-//! A `RuleSet` collects the rules that apply to one container in one direction, in the order of evaluation. It yields a `Decision` for each connection. The compiler, the nftables rules and the explanations all evaluate rules through it.
+//! A `RuleSet` collects the rules that apply to one container in one direction, in the order of
+//! evaluation. It yields a `Decision` for each connection. The compiler, the nftables rules and the
+//! explanations all evaluate rules through it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,17 +14,17 @@ use std::sync::Arc;
 use weave_common::policy::{Verdict, protocol_port};
 
 use crate::Direction;
-use crate::document::{Action, Document, DocumentId, Ports, Rule, Tier};
-use crate::selector::Match;
+use crate::document::{Document, DocumentId, PolicyAction, Rule, RulePorts, Tier};
+use crate::selector::SelectorMatch;
 use crate::workload::{Port, Workload};
-use crate::world::{Exemption, Remote, World};
+use crate::world::{EgressExemption, RemoteEnd, World};
 
 /// All ports of all protocols, as values of [`Port::index`].
 pub(crate) const ALL_PORTS: Range<u32> = 0..1 << 24;
 
 /// Treatment of documents in audit mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Audited {
+enum AuditTreatment {
     /// They count like all others.
     Included,
     /// Only enforced documents count.
@@ -73,10 +76,11 @@ impl<'a> PlacedRule<'a> {
     }
 
     /// Returns the ports to which the rule applies, as ranges of [`Port::index`].
-    pub(crate) fn ports(&self, subject: &Workload, remote: &Remote<'_>) -> Vec<Range<u32>> {
+    pub(crate) fn ports(&self, subject: &Workload, remote: &RemoteEnd<'_>) -> Vec<Range<u32>> {
         let destination = self.destination(subject, remote);
-        // Port names from an image count only in rules that don't accept, so that an image cannot open a port.
-        let inherited = if self.rule.action != Action::Accept {
+        // Port names from an image count only in rules that don't accept, so that an image cannot
+        // open a port.
+        let inherited = if self.rule.action != PolicyAction::Accept {
             destination
         } else {
             None
@@ -88,12 +92,12 @@ impl<'a> PlacedRule<'a> {
         }
         for ports in &self.rule.ports {
             match ports {
-                Ports::Range(protocol, range) => {
+                RulePorts::Range(protocol, range) => {
                     let first = protocol_port(*protocol, *range.start());
                     let last = protocol_port(*protocol, *range.end());
                     ranges.push(first..last + 1);
                 }
-                Ports::Named(protocol, name) => {
+                RulePorts::Named(protocol, name) => {
                     let named = destination.into_iter().flat_map(|workload| &workload.ports);
                     let inherited = inherited
                         .iter()
@@ -109,7 +113,11 @@ impl<'a> PlacedRule<'a> {
         ranges
     }
 
-    fn destination<'w>(&self, subject: &'w Workload, remote: &Remote<'w>) -> Option<&'w Workload> {
+    fn destination<'w>(
+        &self,
+        subject: &'w Workload,
+        remote: &RemoteEnd<'w>,
+    ) -> Option<&'w Workload> {
         match self.direction {
             Direction::Ingress => Some(subject),
             Direction::Egress => remote.workload,
@@ -120,7 +128,7 @@ impl<'a> PlacedRule<'a> {
         self.rule
             .ports
             .iter()
-            .any(|ports| matches!(ports, Ports::Named(..)))
+            .any(|ports| matches!(ports, RulePorts::Named(..)))
     }
 }
 
@@ -130,13 +138,14 @@ impl fmt::Display for PlacedRule<'_> {
     }
 }
 
-/// Result of a container's rules for a connection. Numbers are positions in the [`RuleSet`]. Stricter results are
-/// greater.
+/// Result of a container's rules for a connection. Numbers are positions in the [`RuleSet`].
+/// Stricter results are greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Decision {
     /// No rule applies.
     Open,
-    /// The connection comes from the container's own host, or goes to an exempt port there (control.md 6.7).
+    /// The connection comes from the container's own host, or goes to an exempt port there
+    /// (control.md 6.7).
     Host,
     Allowed(usize),
     /// Allowed, but denied if all documents in audit mode were enforced.
@@ -145,8 +154,8 @@ pub enum Decision {
 }
 
 impl Decision {
-    /// Returns the form in which the BPF programs know the decision. `number` maps a position in the [`RuleSet`] to the
-    /// rule's number in the BPF maps.
+    /// Returns the form in which the BPF programs know the decision. `number` maps a position in
+    /// the [`RuleSet`] to the rule's number in the BPF maps.
     pub(crate) fn verdict(self, number: impl FnOnce(usize) -> u32) -> Verdict {
         let (action, position) = match self {
             Self::Open => return Verdict::OPEN,
@@ -162,12 +171,13 @@ impl Decision {
     }
 }
 
-/// Properties on which the rule set of a container depends: direction, documents, [`RuleSet::readings`], the ports
-/// that the container and its image name, and [`Workload::egress`].
+/// Properties on which the rule set of a container depends: direction, documents,
+/// [`RuleSet::readings`], the ports that the container and its image name, and
+/// [`Workload::egress`].
 pub(crate) type RuleSetKey = (
     Direction,
     BTreeSet<DocumentId>,
-    BTreeSet<Vec<Match>>,
+    BTreeSet<Vec<SelectorMatch>>,
     [BTreeSet<(String, Port)>; 2],
     Option<String>,
 );
@@ -178,9 +188,10 @@ pub struct RuleSet<'a> {
     pub(crate) subject: &'a Workload,
     pub(crate) direction: Direction,
     pub(crate) rules: Vec<PlacedRule<'a>>,
-    /// For each namespace in which the container may be: whether the document of each rule then selects it. An empty
-    /// list stands for "all do", which is the only case unless the container has labels from its image.
-    pub(crate) readings: BTreeSet<Vec<Match>>,
+    /// For each namespace in which the container may be: whether the document of each rule then
+    /// selects it. An empty list stands for "all do", which is the only case unless the container
+    /// has labels from its image.
+    pub(crate) readings: BTreeSet<Vec<SelectorMatch>>,
 }
 
 impl<'a> RuleSet<'a> {
@@ -195,8 +206,9 @@ impl<'a> RuleSet<'a> {
         )
     }
 
-    /// Collects the enforced rules for a connection that this host passes on. The label of a sandbox is not among them: it lists
-    /// destinations as the container sees them, and its port has applied it.
+    /// Collects the enforced rules for a connection that this host passes on. The label of a
+    /// sandbox is not among them: it lists destinations as the container sees them, and its port
+    /// has applied it.
     pub(crate) fn for_forwarding(
         world: &'a World,
         subject: &'a Workload,
@@ -206,7 +218,8 @@ impl<'a> RuleSet<'a> {
         Self::of_documents(world, subject, direction, enforced)
     }
 
-    /// As [`Self::for_forwarding`], but includes the rules in audit mode, which explanations mention.
+    /// As [`Self::for_forwarding`], but includes the rules in audit mode, which explanations
+    /// mention.
     pub(crate) fn for_forwarding_with_audit(
         world: &'a World,
         subject: &'a Workload,
@@ -236,7 +249,8 @@ impl<'a> RuleSet<'a> {
                     .iter()
                     .filter_map(|placed| placed.document.policy.as_ref())
                     .map(|policy| world.selects_in(&policy.subject, subject, namespace));
-                if subject.inherited.is_empty() || matches.clone().all(|found| found == Match::Yes)
+                if subject.inherited.is_empty()
+                    || matches.clone().all(|found| found == SelectorMatch::Yes)
                 {
                     Vec::new()
                 } else {
@@ -291,7 +305,7 @@ impl<'a> RuleSet<'a> {
     #[must_use]
     pub fn decide_by_name(&self, remote: IpAddr, names: &[String], port: Port) -> Decision {
         self.decide_for(
-            &Remote {
+            &RemoteEnd {
                 names,
                 ..self.world.remote(remote)
             },
@@ -300,17 +314,17 @@ impl<'a> RuleSet<'a> {
     }
 
     /// Returns the positions of the rules whose peers may include `remote`.
-    pub(crate) fn about(&self, remote: &Remote<'_>) -> impl Iterator<Item = usize> + Clone {
+    pub(crate) fn about(&self, remote: &RemoteEnd<'_>) -> impl Iterator<Item = usize> + Clone {
         (0..self.rules.len()).filter(move |position| {
             let peers = &self.rules[*position].rule.peers;
             peers.is_empty()
                 || peers
                     .iter()
-                    .any(|peer| self.world.matches(peer, remote) != Match::No)
+                    .any(|peer| self.world.matches(peer, remote) != SelectorMatch::No)
         })
     }
 
-    pub(crate) fn decide_for(&self, remote: &Remote<'_>, port: Port) -> Decision {
+    pub(crate) fn decide_for(&self, remote: &RemoteEnd<'_>, port: Port) -> Decision {
         if self.direction == Direction::Ingress && remote.is_host {
             return Decision::Host;
         }
@@ -322,13 +336,13 @@ impl<'a> RuleSet<'a> {
         self.first_match(matching, remote, port.index())
     }
 
-    /// Decides by the positions of the rules that may match a connection with `remote`, in ascending order. `port` is a
-    /// [`Port::index`]. At most the rules of [`Tier::Admin`] apply to an exempt port. Where labels from images leave a doubt, the
-    /// strictest result counts.
+    /// Decides by the positions of the rules that may match a connection with `remote`, in
+    /// ascending order. `port` is a [`Port::index`]. At most the rules of [`Tier::Admin`] apply to
+    /// an exempt port. Where labels from images leave a doubt, the strictest result counts.
     pub(crate) fn first_match(
         &self,
         matching: impl Iterator<Item = usize> + Clone,
-        remote: &Remote<'_>,
+        remote: &RemoteEnd<'_>,
         port: u32,
     ) -> Decision {
         let is_exempt = self.direction == Direction::Egress
@@ -336,15 +350,16 @@ impl<'a> RuleSet<'a> {
                 .exempt_ports()
                 .iter()
                 .any(|ports| ports.contains(&port));
-        let [enforced, with_audit] = [Audited::Ignored, Audited::Included].map(|audited| {
-            self.readings
-                .iter()
-                .map(|reading| {
-                    self.decide_in(reading, matching.clone(), remote, is_exempt, audited)
-                })
-                .max()
-                .unwrap_or(Decision::Open)
-        });
+        let [enforced, with_audit] =
+            [AuditTreatment::Ignored, AuditTreatment::Included].map(|audited| {
+                self.readings
+                    .iter()
+                    .map(|reading| {
+                        self.decide_in(reading, matching.clone(), remote, is_exempt, audited)
+                    })
+                    .max()
+                    .unwrap_or(Decision::Open)
+            });
 
         match (enforced, with_audit) {
             (denied @ Decision::Denied(_), _) => denied,
@@ -356,42 +371,47 @@ impl<'a> RuleSet<'a> {
     /// Walks through the matching rules for one of the `readings`, and returns their decision.
     fn decide_in(
         &self,
-        reading: &[Match],
+        reading: &[SelectorMatch],
         matching: impl Iterator<Item = usize>,
-        remote: &Remote<'_>,
+        remote: &RemoteEnd<'_>,
         is_exempt: bool,
-        audited: Audited,
+        audited: AuditTreatment,
     ) -> Decision {
-        let is_judged_later = remote.exemption.is_some_and(Exemption::is_translated);
+        let is_judged_later = remote.exemption.is_some_and(EgressExemption::is_translated);
         // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
         let mut passed = None;
         let mut maybe_passed = None;
-        // Subjects that have accepted the connection if they select the container. If they do not, they deny
-        // nothing either.
+        // Subjects that have accepted the connection if they select the container. If they do not,
+        // they deny nothing either.
         let mut accepted = Vec::new();
         let mut decision = Decision::Open;
 
         for position in matching {
             let placed @ PlacedRule { document, rule, .. } = &self.rules[position];
-            let selects = reading.get(position).copied().unwrap_or(Match::Yes);
+            let selects = reading.get(position).copied().unwrap_or(SelectorMatch::Yes);
             let subject = document.policy.as_ref().map(|policy| &policy.subject);
-            let is_ignored = document.is_audit && audited == Audited::Ignored;
+            let is_ignored = document.is_audit && audited == AuditTreatment::Ignored;
 
             match rule.action {
                 _ if is_exempt && (is_judged_later || rule.tier != Tier::Admin) => {
                     decision = decision.max(Decision::Host)
                 }
                 _ if is_ignored || passed == Some(rule.tier) => {}
-                _ if selects == Match::No || accepted.contains(&subject) => {}
-                Action::Deny => return Decision::Denied(position),
-                Action::Pass if selects == Match::Yes && self.is_certain(placed, remote) => {
+                _ if selects == SelectorMatch::No || accepted.contains(&subject) => {}
+                PolicyAction::Deny => return Decision::Denied(position),
+                PolicyAction::Pass
+                    if selects == SelectorMatch::Yes && self.is_certain(placed, remote) =>
+                {
                     passed = Some(rule.tier);
                 }
-                Action::Pass => maybe_passed = Some(rule.tier),
-                Action::Accept if !self.is_certain(placed, remote) => {}
-                Action::Accept => {
+                PolicyAction::Pass => maybe_passed = Some(rule.tier),
+                PolicyAction::Accept if !self.is_certain(placed, remote) => {}
+                PolicyAction::Accept => {
                     decision = Decision::Allowed(position);
-                    match (selects == Match::Yes, maybe_passed == Some(rule.tier)) {
+                    match (
+                        selects == SelectorMatch::Yes,
+                        maybe_passed == Some(rule.tier),
+                    ) {
                         (true, false) => break,
                         (true, true) => passed = Some(rule.tier),
                         (false, false) => accepted.push(subject),
@@ -404,11 +424,12 @@ impl<'a> RuleSet<'a> {
         decision
     }
 
-    /// Returns whether peers and ports of a rule that may match a connection do so without any label from an image.
-    pub(crate) fn is_certain(&self, placed: &PlacedRule<'_>, remote: &Remote<'_>) -> bool {
+    /// Returns whether peers and ports of a rule that may match a connection do so without any
+    /// label from an image.
+    pub(crate) fn is_certain(&self, placed: &PlacedRule<'_>, remote: &RemoteEnd<'_>) -> bool {
         let peers = &placed.rule.peers;
         let destination = placed.destination(self.subject, remote);
-        let may_use_inherited_port = placed.rule.action != Action::Accept
+        let may_use_inherited_port = placed.rule.action != PolicyAction::Accept
             && placed.has_named_ports()
             && destination.is_some_and(|workload| !workload.inherited.ports.is_empty());
 
@@ -421,6 +442,6 @@ impl<'a> RuleSet<'a> {
                 || is_plain
                 || peers
                     .iter()
-                    .any(|peer| self.world.matches(peer, remote) == Match::Yes))
+                    .any(|peer| self.world.matches(peer, remote) == SelectorMatch::Yes))
     }
 }

@@ -1,26 +1,29 @@
-//! The label `weave.egress`, which makes a container a *sandbox*: it connects only to the destinations that the label lists
-//! (control.md 6.10).
+//! The label `weave.egress`, which makes a container a *sandbox*: it connects only to the
+//! destinations that the label lists (control.md 6.10).
 //!
-//! The label becomes a document in a tier before all others. Its entries pass a connection on to the other tiers, and its last
-//! rule denies the rest, so it can only restrict.
+//! The label becomes a document in a tier before all others. Its entries pass a connection on to
+//! the other tiers, and its last rule denies the rest, so it can only restrict.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use weave_common::policy::{ICMP, ICMPV6, UDP};
 
-use crate::block::Block;
-use crate::document::{Action, Document, DocumentKind, Peer, Ports, Rule, Tier, join};
+use crate::block::AddressBlock;
+use crate::document::{
+    Document, DocumentKind, PolicyAction, Rule, RulePeer, RulePorts, Tier, join,
+};
 use crate::rules::{Decision, RuleSet};
 use crate::workload::{Port, Workload};
-use crate::world::{Exemption, Remote, World};
+use crate::world::{EgressExemption, RemoteEnd, World};
 use crate::{Direction, PolicyError};
 
 /// Key of the label.
 pub const LABEL: &str = "weave.egress";
 /// Maximum length of its value, in bytes.
 pub const MAX_LENGTH: usize = 8192;
-/// Match of nftables for excess queries. It counts bytes, so that large datagrams and batches (UDP GSO) gain nothing.
+/// Match of nftables for excess queries. It counts bytes, so that large datagrams and batches (UDP
+/// GSO) gain nothing.
 const DNS_LIMIT: &str = "limit rate over 8 kbytes/second";
 
 /// Returns the reason why a sandbox can't look up a name, for people.
@@ -43,14 +46,15 @@ pub fn check(value: &str) -> Result<(), PolicyError> {
     entries(value).map(drop)
 }
 
-/// Returns a chain of an `inet` table that keeps sandboxes from a DNS server which takes the place of WeaveDNS; `None` if none
-/// needs it. The daemon notices such a server only later, if it runs at all.
+/// Returns a chain of an `inet` table that keeps sandboxes from a DNS server which takes the place
+/// of WeaveDNS; `None` if none needs it. The daemon notices such a server only later, if it runs at
+/// all.
 #[must_use]
 pub fn chain(world: &World) -> Option<String> {
     let redirected = world
         .exempt
         .iter()
-        .filter(|(ip, kind)| **kind == Exemption::RedirectedDns && !ip.is_loopback());
+        .filter(|(ip, kind)| **kind == EgressExemption::RedirectedDns && !ip.is_loopback());
 
     let mut pairs = Vec::new();
     for port in world.ports.values() {
@@ -64,7 +68,7 @@ pub fn chain(world: &World) -> Option<String> {
 
         let rules = RuleSet::new(world, sandbox, Direction::Egress);
         for (server, _) in redirected.clone() {
-            let other = Remote {
+            let other = RemoteEnd {
                 exemption: None,
                 ..world.remote(*server)
             };
@@ -92,8 +96,9 @@ pub fn chain(world: &World) -> Option<String> {
     (!pairs.is_empty()).then_some(chain)
 }
 
-/// Returns a chain of an `inet` table that keeps each sandbox from filling the queue of the host's DNS socket, which all containers
-/// share; `None` without sandboxes. The servers inside containers have queues of their own.
+/// Returns a chain of an `inet` table that keeps each sandbox from filling the queue of the host's
+/// DNS socket, which all containers share; `None` without sandboxes. The servers inside containers
+/// have queues of their own.
 #[must_use]
 pub fn rate_chain(world: &World) -> Option<String> {
     let mut rules = String::new();
@@ -117,7 +122,8 @@ pub fn rate_chain(world: &World) -> Option<String> {
     (!rules.is_empty()).then_some(chain)
 }
 
-/// Returns a value in the form that is gossiped: printable, and of a limited length. A malformed value stays malformed.
+/// Returns a value in the form that is gossiped: printable, and of a limited length. A malformed
+/// value stays malformed.
 pub(crate) fn normalise(value: &str) -> String {
     value
         .chars()
@@ -138,7 +144,7 @@ pub(crate) fn document(value: &str) -> Document {
     };
     rules.push(Rule {
         tier: Tier::Label,
-        action: Action::Deny,
+        action: PolicyAction::Deny,
         name: name.to_owned(),
         peers: Vec::new(),
         ports: Vec::new(),
@@ -171,15 +177,16 @@ fn entry(text: &str) -> Result<Rule, PolicyError> {
     };
     Ok(Rule {
         tier: Tier::Label,
-        action: Action::Pass,
+        action: PolicyAction::Pass,
         name: text.to_owned(),
         peers: vec![parse_destination(destination)?],
         ports,
     })
 }
 
-/// Parses a name, an address or a block. IPv6 needs brackets, because its last group would look like a port.
-fn parse_destination(text: &str) -> Result<Peer, PolicyError> {
+/// Parses a name, an address or a block. IPv6 needs brackets, because its last group would look
+/// like a port.
+fn parse_destination(text: &str) -> Result<RulePeer, PolicyError> {
     let bare = match text
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
@@ -192,27 +199,30 @@ fn parse_destination(text: &str) -> Result<Peer, PolicyError> {
     match bare
         .parse::<IpAddr>()
         .ok()
-        .map(Block::from)
-        .or_else(|| Block::parse(bare))
+        .map(AddressBlock::from)
+        .or_else(|| AddressBlock::parse(bare))
     {
         Some(block) => Ok(block.into()),
-        None => text.parse().map(Peer::Domain),
+        None => text.parse().map(RulePeer::Domain),
     }
 }
 
 /// Parses `PORT[-PORT][/PROTOCOL]` or `icmp`.
-fn parse_ports(text: &str) -> Result<Vec<Ports>, PolicyError> {
+fn parse_ports(text: &str) -> Result<Vec<RulePorts>, PolicyError> {
     let invalid = || PolicyError::Port(text.chars().take(80).collect());
     let (first, last) = text.split_once('-').unzip();
     let last: Port = last.unwrap_or(text).parse().map_err(|_| invalid())?;
 
     match first.map(str::parse) {
         None if last.protocol == ICMP => Ok([ICMP, ICMPV6]
-            .map(|protocol| Ports::Range(protocol, 0..=u16::MAX))
+            .map(|protocol| RulePorts::Range(protocol, 0..=u16::MAX))
             .into()),
-        None => Ok(vec![Ports::Range(last.protocol, last.number..=last.number)]),
+        None => Ok(vec![RulePorts::Range(
+            last.protocol,
+            last.number..=last.number,
+        )]),
         Some(Ok(first @ 1..)) if first <= last.number => {
-            Ok(vec![Ports::Range(last.protocol, first..=last.number)])
+            Ok(vec![RulePorts::Range(last.protocol, first..=last.number)])
         }
         Some(_) => Err(invalid()),
     }

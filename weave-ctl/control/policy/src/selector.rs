@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::field::{Field, Invalid};
+use crate::field::{Field, InvalidField};
 use crate::workload::{Labels, Workload, check_key, check_value};
 
 /// Conditions on labels, all of which must hold. The empty selector matches everything.
@@ -12,7 +12,7 @@ pub(crate) struct Selector(pub(crate) Vec<Requirement>);
 
 /// Whether a selector selects a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Match {
+pub(crate) enum SelectorMatch {
     No,
     /// It depends on labels that the container may have from its image.
     Maybe,
@@ -39,7 +39,7 @@ impl Selector {
     }
 
     /// Reads a `LabelSelector`; a missing one matches everything.
-    pub(crate) fn parse(field: &Field<'_>) -> Result<Self, Invalid> {
+    pub(crate) fn parse(field: &Field<'_>) -> Result<Self, InvalidField> {
         let [labels, expressions] = field.fields(["matchLabels", "matchExpressions"])?;
         let labels = labels.labels()?;
         let mut all: Vec<Requirement> = labels
@@ -62,7 +62,7 @@ impl Selector {
     }
 
     /// Evaluates each condition without and with the labels of the container's image.
-    pub(crate) fn selects(&self, workload: &Workload) -> Match {
+    pub(crate) fn selects(&self, workload: &Workload) -> SelectorMatch {
         let own = &workload.labels;
         let inherited = &workload.inherited.labels;
 
@@ -73,15 +73,15 @@ impl Selector {
                 if inherited.contains_key(&requirement.key)
                     && requirement.matches(inherited) != is_met
                 {
-                    Match::Maybe
+                    SelectorMatch::Maybe
                 } else if is_met {
-                    Match::Yes
+                    SelectorMatch::Yes
                 } else {
-                    Match::No
+                    SelectorMatch::No
                 }
             })
             .min()
-            .unwrap_or(Match::Yes)
+            .unwrap_or(SelectorMatch::Yes)
     }
 }
 
@@ -95,7 +95,7 @@ enum Operator {
 }
 
 impl Requirement {
-    fn parse(field: &Field<'_>) -> Result<Self, Invalid> {
+    fn parse(field: &Field<'_>) -> Result<Self, InvalidField> {
         let [key, operator, values] = field.fields(["key", "operator", "values"])?;
         let operator = operator.one_of(&[
             ("In", Operator::In),

@@ -1,40 +1,43 @@
-//! Weight of a record by the standing of its origin (control.md 6.4): whose claim to an address counts, and whose
-//! records go when there is no room.
+//! Weight of a record by the standing of its origin (control.md 6.4): whose claim to an address
+//! counts, and whose records go when there is no room.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use weave_membership::roster::{Host, Roster};
-use weave_mesh::records::Standing;
+use weave_membership::roster::{Roster, RosterHost};
+use weave_mesh::records::OriginStanding;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
-use crate::records::{DAY_MS, Endpoint, Records};
+use crate::records::{DAY_MS, Endpoint, PolicyRecords};
 
-/// Result of [`Records::review`].
+/// Result of [`PolicyRecords::review`].
 #[derive(Debug, Default)]
-pub struct Review {
+pub struct ReviewOutcome {
     /// Whether the standing of a host has changed, and with it the weight of its containers.
     pub has_changed: bool,
     /// Number of documents that were removed for lack of room.
     pub dropped_documents: usize,
 }
 
-impl Records {
+impl PolicyRecords {
     /// Returns the standing that an origin had at the last review, or when its last record arrived.
     #[must_use]
-    pub fn standing(&self, origin: PeerName) -> Standing {
-        self.shares.standing(origin).unwrap_or(Standing::Stranger)
+    pub fn standing(&self, origin: PeerName) -> OriginStanding {
+        self.shares
+            .standing(origin)
+            .unwrap_or(OriginStanding::Stranger)
     }
 
-    /// Updates the standing of all hosts, and removes records of those that are not present if they take too much room.
-    /// Records of strangers go first, documents last, and large ones before small ones. All hosts use this order, so
-    /// that they do not keep sending each other what they have removed.
-    pub fn review(&mut self, standing: impl Fn(PeerName) -> Standing) -> Review {
-        let mut review = Review {
+    /// Updates the standing of all hosts, and removes records of those that are not present if they
+    /// take too much room. Records of strangers go first, documents last, and large ones before
+    /// small ones. All hosts use this order, so that they do not keep sending each other what they
+    /// have removed.
+    pub fn review(&mut self, standing: impl Fn(PeerName) -> OriginStanding) -> ReviewOutcome {
+        let mut review = ReviewOutcome {
             has_changed: self.shares.review(standing),
-            ..Review::default()
+            ..ReviewOutcome::default()
         };
         if self.shares.excess() == 0 {
             return review;
@@ -75,13 +78,14 @@ impl Records {
             })
     }
 
-    /// Returns the containers of other hosts without those of strangers. Of two with one address, the one that has it
-    /// comes later. `owner` returns the host from whose space an address is allocated. Only containers for which `counts`
-    /// returns true are considered. With host keys, these have only the addresses that their host is `allowed`.
+    /// Returns the containers of other hosts without those of strangers. Of two with one address,
+    /// the one that has it comes later. `owner` returns the host from whose space an address is
+    /// allocated. Only containers for which `counts` returns true are considered. With host keys,
+    /// these have only the addresses that their host is `allowed`.
     pub fn credible_endpoints(
         &self,
         now: u64,
-        standing: impl Fn(PeerName) -> Standing,
+        standing: impl Fn(PeerName) -> OriginStanding,
         (owner, allowed): (
             impl Fn(IpAddr) -> Option<PeerName>,
             Option<&AllowedAddresses>,
@@ -95,9 +99,9 @@ impl Records {
 
         let mut all = Vec::new();
         for (host, endpoint) in self.remote_endpoints() {
-            let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace);
+            let may_run = |host: &&RosterHost| host.may_run(&endpoint.workload.namespace);
             if !counts(endpoint)
-                || standing(host) == Standing::Stranger
+                || standing(host) == OriginStanding::Stranger
                 || !limited.get(&host).is_none_or(may_run)
             {
                 continue;

@@ -1,5 +1,5 @@
-//! Tests of reading documents, of the records and of the Kubernetes objects. The verdicts are tested in the kernel:
-//! tests/tests/policy.
+//! Tests of reading documents, of the records and of the Kubernetes objects. The verdicts are
+//! tested in the kernel: tests/tests/policy.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,16 +8,16 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use weave_api_types::v1::policy::ConnectionVerdict;
+use weave_mesh::records::OriginStanding;
 use weave_mesh::records::Provenance;
-use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
 
-use crate::compile::Compiler;
+use crate::compile::PolicyCompiler;
 use crate::document::Document;
-use crate::kubernetes::{Change, Cluster, Kind, Update};
-use crate::records::{Endpoint, Entry, Records};
+use crate::kubernetes::{ClusterObjects, ClusterUpdate, KubeObjectKind, WatchChange};
+use crate::records::{CheckedRecord, Endpoint, PolicyRecords};
 use crate::workload::Workload;
-use crate::world::{Exemption, LocalPort, World};
+use crate::world::{EgressExemption, LocalPort, World};
 use crate::yaml;
 
 const HEAD: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: a, namespace: y}\nspec:\n";
@@ -28,21 +28,21 @@ fn policy(spec: &str) -> Document {
         .remove(0)
 }
 
-fn host(number: u64) -> Records {
-    Records::restore(PeerName::from_u64(number).unwrap(), 0, std::iter::empty())
+fn host(number: u64) -> PolicyRecords {
+    PolicyRecords::restore(PeerName::from_u64(number).unwrap(), 0, std::iter::empty())
 }
 
-fn send(from: &Records, to: &mut Records) {
+fn send(from: &PolicyRecords, to: &mut PolicyRecords) {
     for entry in from.entries.values() {
         to.merge(
-            Entry::decode(&entry.line, 0).unwrap(),
+            CheckedRecord::decode(&entry.line, 0).unwrap(),
             Provenance::FirstHand,
         )
         .unwrap();
     }
 }
 
-fn sources(records: &Records) -> Vec<Value> {
+fn sources(records: &PolicyRecords) -> Vec<Value> {
     records
         .documents()
         .map(|published| published.document.source.clone())
@@ -106,7 +106,7 @@ proptest! {
         records.apply(1, vec![policy("egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8}}], ports: [{port: 1, endPort: 9}]}]")]).unwrap();
         for mut text in [sources(&records)[0].to_string(), records.take_changes().remove(0).1.unwrap()] {
             text.replace_range(at % text.len()..=at % text.len(), &new);
-            let _ = (yaml::parse("f", &text), Entry::decode(&text, 0));
+            let _ = (yaml::parse("f", &text), CheckedRecord::decode(&text, 0));
         }
     }
 
@@ -168,7 +168,7 @@ fn containers_that_come_and_go_leave_nothing() {
     second.forget_host(1, first.own).unwrap();
     assert_eq!(second.remote_endpoints().count(), 0);
 
-    second.review(|_| Standing::Absent);
+    second.review(|_| OriginStanding::Absent);
     second.expire(1 << 40);
     assert!(second.entries.is_empty());
 }
@@ -225,9 +225,9 @@ fn the_most_credible_claim_to_an_address_comes_last() {
     }
 
     let standing = |host| match host {
-        _ if host == self::host(2).own => Standing::Stranger,
-        _ if host >= self::host(7).own => Standing::Present,
-        _ => Standing::Absent,
+        _ if host == self::host(2).own => OriginStanding::Stranger,
+        _ if host >= self::host(7).own => OriginStanding::Present,
+        _ => OriginStanding::Absent,
     };
 
     let ranked =
@@ -243,9 +243,9 @@ fn pod(name: &str, app: &str, ip: &str) -> Value {
     json!({"metadata": {"namespace": "y", "name": name, "uid": name, "labels": {"app": app, "name": name}}, "status": {"podIP": ip}})
 }
 
-fn cluster_with(objects: &[(Kind, Value)]) -> Cluster {
-    let mut cluster = Cluster::default();
-    for kind in Kind::ALL {
+fn cluster_with(objects: &[(KubeObjectKind, Value)]) -> ClusterObjects {
+    let mut cluster = ClusterObjects::default();
+    for kind in KubeObjectKind::ALL {
         assert!(!cluster.is_known());
         let items = objects
             .iter()
@@ -253,29 +253,32 @@ fn cluster_with(objects: &[(Kind, Value)]) -> Cluster {
             .map(|(_, value)| value.clone());
         assert!(
             cluster
-                .update(Update::new(kind, &Change::ReplaceAll(items.collect())))
+                .update(ClusterUpdate::new(
+                    kind,
+                    &WatchChange::ReplaceAll(items.collect())
+                ))
                 .is_empty()
         );
     }
     cluster
 }
 
-fn world(cluster: &Cluster) -> World {
+fn world(cluster: &ClusterObjects) -> World {
     let mut world = World::default();
     world.host.insert([192, 168, 0, 1].into());
     cluster.fill(&mut world);
     world.finish()
 }
 
-fn to_db() -> (Kind, Value) {
+fn to_db() -> (KubeObjectKind, Value) {
     (
-        Kind::NetworkPolicy,
+        KubeObjectKind::NetworkPolicy,
         policy("policyTypes: [Egress]\n  egress: [{to: [{podSelector: {matchLabels: {app: db}}}], ports: [{port: 5432}]}]").source,
     )
 }
 
 /// Returns a world whose only port is that of the pod at 10.0.0.1.
-fn on_node(cluster: &Cluster) -> World {
+fn on_node(cluster: &ClusterObjects) -> World {
     let mut world = world(cluster);
     let addresses = vec![[10, 0, 0, 1].into()];
     let workload = Some(Arc::clone(&world.holders[&addresses[0]].workload));
@@ -290,11 +293,11 @@ fn on_node(cluster: &Cluster) -> World {
     world
 }
 
-fn is_allowed(cluster: &Cluster, from: &str, to: &str, port: &str) -> bool {
+fn is_allowed(cluster: &ClusterObjects, from: &str, to: &str, port: &str) -> bool {
     !verdict(cluster, from, to, port).denied
 }
 
-fn verdict(cluster: &Cluster, from: &str, to: &str, port: &str) -> ConnectionVerdict {
+fn verdict(cluster: &ClusterObjects, from: &str, to: &str, port: &str) -> ConnectionVerdict {
     let mut world = world(cluster);
     cluster.add_services(&mut world);
     let question = (from, to, port.parse().unwrap());
@@ -312,15 +315,15 @@ fn verdict(cluster: &Cluster, from: &str, to: &str, port: &str) -> ConnectionVer
 fn a_policy_that_cannot_be_read_after_a_restart_keeps_its_saved_version() {
     let (_, mut policy) = to_db();
     let saved = cluster_with(&[to_db()]).take_changes();
-    let mut restored = Cluster::restore(saved.iter().flat_map(|(_, value)| value));
+    let mut restored = ClusterObjects::restore(saved.iter().flat_map(|(_, value)| value));
 
     policy["spec"] = "unreadable".into();
-    for kind in Kind::ALL {
+    for kind in KubeObjectKind::ALL {
         let objects: Vec<_> = (kind == to_db().0)
             .then(|| policy.clone())
             .into_iter()
             .collect();
-        restored.update(Update::new(kind, &Change::ReplaceAll(objects)));
+        restored.update(ClusterUpdate::new(kind, &WatchChange::ReplaceAll(objects)));
     }
 
     assert!(restored.has_synced());
@@ -341,14 +344,14 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
 
     let mut cluster = cluster_with(&[
         to_db(),
-        (Kind::Pod, pod("one", "db", "10.0.0.1")),
-        (Kind::Pod, pod("two", "other", "10.0.0.2")),
-        (Kind::Pod, pod("client", "client", "10.0.0.3")),
-        (Kind::Service, service.clone()),
-        (Kind::EndpointSlice, slice(false)),
+        (KubeObjectKind::Pod, pod("one", "db", "10.0.0.1")),
+        (KubeObjectKind::Pod, pod("two", "other", "10.0.0.2")),
+        (KubeObjectKind::Pod, pod("client", "client", "10.0.0.3")),
+        (KubeObjectKind::Service, service.clone()),
+        (KubeObjectKind::EndpointSlice, slice(false)),
     ]);
 
-    let allowed = |cluster: &Cluster| {
+    let allowed = |cluster: &ClusterObjects| {
         [
             ("10.96.0.5", "80"),
             ("192.168.0.1", "30080"),
@@ -361,25 +364,28 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
 
     // The stored objects apply until the API server has listed everything again.
     let saved = cluster.take_changes();
-    let mut restored = Cluster::restore(saved.iter().flat_map(|(_, value)| value));
-    restored.update(Update::new(
-        Kind::NetworkPolicy,
-        &Change::ReplaceAll(Vec::new()),
+    let mut restored = ClusterObjects::restore(saved.iter().flat_map(|(_, value)| value));
+    restored.update(ClusterUpdate::new(
+        KubeObjectKind::NetworkPolicy,
+        &WatchChange::ReplaceAll(Vec::new()),
     ));
     assert!(!is_allowed(&restored, "client", "two", "5432"));
 
-    cluster.update(Update::new(
-        Kind::EndpointSlice,
-        &Change::Upsert(slice(true)),
+    cluster.update(ClusterUpdate::new(
+        KubeObjectKind::EndpointSlice,
+        &WatchChange::Upsert(slice(true)),
     ));
     assert_eq!(allowed(&cluster), [false; 4]);
 
-    cluster.update(Update::new(
-        Kind::EndpointSlice,
-        &Change::Upsert(slice(false)),
+    cluster.update(ClusterUpdate::new(
+        KubeObjectKind::EndpointSlice,
+        &WatchChange::Upsert(slice(false)),
     ));
     service["metadata"]["labels"]["service.kubernetes.io/headless"] = "".into();
-    cluster.update(Update::new(Kind::Service, &Change::Upsert(service)));
+    cluster.update(ClusterUpdate::new(
+        KubeObjectKind::Service,
+        &WatchChange::Upsert(service),
+    ));
     assert!(!is_allowed(&cluster, "client", "192.0.2.7", "80"));
     assert_eq!(
         cluster.take_changes().len(),
@@ -406,14 +412,14 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
 
     let mut cluster = cluster_with(&[
         (
-            Kind::ClusterNetworkPolicy,
+            KubeObjectKind::ClusterNetworkPolicy,
             json!({"metadata": {"name": "deny"}, "spec": spec}),
         ),
-        (Kind::Node, node),
-        (Kind::Service, service),
-        (Kind::Pod, pod("client", "client", "10.0.0.1")),
-        (Kind::Pod, pod("web", "web", "10.0.0.2")),
-        (Kind::Pod, pod("db", "db", "10.0.0.3")),
+        (KubeObjectKind::Node, node),
+        (KubeObjectKind::Service, service),
+        (KubeObjectKind::Pod, pod("client", "client", "10.0.0.1")),
+        (KubeObjectKind::Pod, pod("web", "web", "10.0.0.2")),
+        (KubeObjectKind::Pod, pod("db", "db", "10.0.0.3")),
     ]);
 
     let endpoint = |ip, ready| json!({"addresses": [ip], "conditions": {"ready": ready}});
@@ -428,7 +434,10 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
     ] {
         let slice =
             json!({"metadata": metadata, "ports": [{"port": 30000}], "endpoints": endpoints});
-        cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice)));
+        cluster.update(ClusterUpdate::new(
+            KubeObjectKind::EndpointSlice,
+            &WatchChange::Upsert(slice),
+        ));
         assert_eq!(
             is_allowed(&cluster, "client", "192.168.0.2", "2000"),
             expected,
@@ -450,13 +459,13 @@ fn a_local_node_port_works_only_on_the_nodes_of_its_endpoints() {
     let node = |name, address| {
         let status = json!({"addresses": [{"type": "InternalIP", "address": address}]});
         (
-            Kind::Node,
+            KubeObjectKind::Node,
             json!({"metadata": {"name": name}, "status": status}),
         )
     };
     let on = |node, mut pod: Value| {
         pod["spec"] = json!({"nodeName": node});
-        (Kind::Pod, pod)
+        (KubeObjectKind::Pod, pod)
     };
     let metadata =
         json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
@@ -469,8 +478,11 @@ fn a_local_node_port_works_only_on_the_nodes_of_its_endpoints() {
         node("c", "192.168.0.3"),
         on("a", pod("client", "client", "10.0.0.1")),
         on("b", pod("web", "web", "10.0.0.2")),
-        (Kind::Service, json!({"metadata": metadata, "spec": spec})),
-        (Kind::EndpointSlice, slice),
+        (
+            KubeObjectKind::Service,
+            json!({"metadata": metadata, "spec": spec}),
+        ),
+        (KubeObjectKind::EndpointSlice, slice),
     ]);
 
     assert!(is_allowed(&cluster, "client", "192.168.0.2", "2000"));
@@ -485,7 +497,7 @@ fn a_local_node_port_works_only_on_the_nodes_of_its_endpoints() {
 fn a_container_on_two_networks_counts_once() {
     let mut world = world(&cluster_with(&[
         to_db(),
-        (Kind::Pod, pod("db", "db", "10.0.0.1")),
+        (KubeObjectKind::Pod, pod("db", "db", "10.0.0.1")),
     ]));
     let mut second = world.holders.values().next().unwrap().clone();
     second.instance = second.instance.wrapping_add(1);
@@ -503,9 +515,9 @@ fn a_rule_with_three_differences_is_no_near_miss() {
     let rule =
         "ingress: [{from: [{podSelector: {matchLabels: {a: b, c: d}}}], ports: [{port: 80}]}]";
     let cluster = cluster_with(&[
-        (Kind::NetworkPolicy, policy(rule).source),
-        (Kind::Pod, pod("db", "db", "10.0.0.1")),
-        (Kind::Pod, pod("web", "web", "10.0.0.2")),
+        (KubeObjectKind::NetworkPolicy, policy(rule).source),
+        (KubeObjectKind::Pod, pod("db", "db", "10.0.0.1")),
+        (KubeObjectKind::Pod, pod("web", "web", "10.0.0.2")),
     ]);
     let has_near_miss = |port| {
         let sides = verdict(&cluster, "web", "db", port).sides;
@@ -528,9 +540,9 @@ fn a_node_is_also_the_address_of_its_bridge() {
     ] {
         let document = policy(&format!("ingress: [{{from: [{{ipBlock: {{{block}}}}}]}}]")).source;
         let cluster = cluster_with(&[
-            (Kind::NetworkPolicy, document),
-            (Kind::Node, node.clone()),
-            (Kind::Pod, pod("one", "db", "10.0.0.1")),
+            (KubeObjectKind::NetworkPolicy, document),
+            (KubeObjectKind::Node, node.clone()),
+            (KubeObjectKind::Pod, pod("one", "db", "10.0.0.1")),
         ]);
         assert_eq!(
             is_allowed(&cluster, "10.0.0.9", "one", "80"),
@@ -538,7 +550,7 @@ fn a_node_is_also_the_address_of_its_bridge() {
             "{block}"
         );
 
-        let tables = Compiler::default().compile(&on_node(&cluster));
+        let tables = PolicyCompiler::default().compile(&on_node(&cluster));
         let identity = tables.addresses[&std::net::IpAddr::from([10, 0, 0, 9]).into()].identity;
         let mut verdicts = tables
             .verdicts
@@ -556,20 +568,20 @@ fn a_node_is_also_the_address_of_its_bridge() {
 fn pods_like_known_ones_change_only_their_addresses() {
     let mut cluster = cluster_with(&[
         to_db(),
-        (Kind::Pod, pod("one", "db", "10.0.0.1")),
-        (Kind::Pod, pod("two", "db", "10.0.0.2")),
+        (KubeObjectKind::Pod, pod("one", "db", "10.0.0.1")),
+        (KubeObjectKind::Pod, pod("two", "db", "10.0.0.2")),
     ]);
-    let mut compiler = Compiler::default();
+    let mut compiler = PolicyCompiler::default();
     let earlier = on_node(&cluster);
     let mut tables = compiler.compile(&earlier);
 
-    cluster.update(Update::new(
-        Kind::Pod,
-        &Change::Upsert(pod("three", "db", "10.0.0.3")),
+    cluster.update(ClusterUpdate::new(
+        KubeObjectKind::Pod,
+        &WatchChange::Upsert(pod("three", "db", "10.0.0.3")),
     ));
-    cluster.update(Update::new(
-        Kind::Pod,
-        &Change::Delete(pod("two", "db", "")),
+    cluster.update(ClusterUpdate::new(
+        KubeObjectKind::Pod,
+        &WatchChange::Delete(pod("two", "db", "")),
     ));
 
     let later = on_node(&cluster);
@@ -584,9 +596,9 @@ fn pods_like_known_ones_change_only_their_addresses() {
     }
     assert_eq!(tables, compiler.compile(&later));
 
-    cluster.update(Update::new(
-        Kind::Pod,
-        &Change::Upsert(pod("four", "unknown", "10.0.0.4")),
+    cluster.update(ClusterUpdate::new(
+        KubeObjectKind::Pod,
+        &WatchChange::Upsert(pod("four", "unknown", "10.0.0.4")),
     ));
     assert_eq!(compiler.changes(&tables, &later, &on_node(&cluster)), None);
 }
@@ -606,9 +618,9 @@ fn rules_that_do_not_fit_close_only_their_pods() {
 
     let mut world = on_node(&cluster_with(&[
         to_db(),
-        (Kind::NetworkPolicy, large),
-        (Kind::Pod, pod("one", "db", "10.0.0.1")),
-        (Kind::Pod, pod("two", "web", "10.0.0.2")),
+        (KubeObjectKind::NetworkPolicy, large),
+        (KubeObjectKind::Pod, pod("one", "db", "10.0.0.1")),
+        (KubeObjectKind::Pod, pod("two", "web", "10.0.0.2")),
     ]));
     let workload = world.workload([10, 0, 0, 2].into()).cloned().map(Arc::new);
     world.ports.insert(
@@ -619,7 +631,7 @@ fn rules_that_do_not_fit_close_only_their_pods() {
         },
     );
 
-    let tables = Compiler::default().compile(&world);
+    let tables = PolicyCompiler::default().compile(&world);
     assert_eq!(tables.too_large, [1].into());
     let closed = tables
         .verdicts
@@ -634,11 +646,11 @@ fn rules_that_do_not_fit_close_only_their_pods() {
 
 #[test]
 fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
-    let mut compiler = Compiler::default();
+    let mut compiler = PolicyCompiler::default();
     let [few, many] = [2, 200].map(|count| {
         let pods = (0..count).map(|n| {
             (
-                Kind::Pod,
+                KubeObjectKind::Pod,
                 pod(
                     &format!("p{n}"),
                     ["db", "web"][n % 2],
@@ -666,9 +678,9 @@ fn with_ipvs_a_pod_reaches_only_the_allowed_endpoints_on_its_node() {
     let rule = json!({"to": [{"ipBlock": {"cidr": "192.168.0.1/32"}}], "ports": [{"port": 6443}]});
     let spec = json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [rule]});
     let mut objects = vec![
-        (Kind::Pod, pod("client", "client", "10.0.0.1")),
+        (KubeObjectKind::Pod, pod("client", "client", "10.0.0.1")),
         (
-            Kind::NetworkPolicy,
+            KubeObjectKind::NetworkPolicy,
             json!({"metadata": {"namespace": "y", "name": "api"}, "spec": spec}),
         ),
     ];
@@ -679,11 +691,11 @@ fn with_ipvs_a_pod_reaches_only_the_allowed_endpoints_on_its_node() {
         let endpoints = json!([{"addresses": ["192.168.0.1"]}]);
         objects.extend([
             (
-                Kind::Service,
+                KubeObjectKind::Service,
                 json!({"metadata": metadata, "spec": {"ports": [{"port": 443}]}}),
             ),
             (
-                Kind::EndpointSlice,
+                KubeObjectKind::EndpointSlice,
                 json!({"metadata": metadata, "ports": [{"port": port}], "endpoints": endpoints}),
             ),
         ]);
@@ -696,7 +708,7 @@ fn with_ipvs_a_pod_reaches_only_the_allowed_endpoints_on_its_node() {
 
     world
         .exempt
-        .insert([192, 168, 0, 1].into(), Exemption::NodePorts);
+        .insert([192, 168, 0, 1].into(), EgressExemption::NodePorts);
     cluster.fill(&mut world);
     let chains = crate::kubernetes::node_ports::chains(&world.finish(), "weave").unwrap();
     assert!(

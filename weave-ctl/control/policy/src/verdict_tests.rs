@@ -1,5 +1,5 @@
-//! Tests of decisions and of the compiled tables that need no kernel. tests/tests/policy compares many more with the BPF
-//! programs.
+//! Tests of decisions and of the compiled tables that need no kernel. tests/tests/policy compares
+//! many more with the BPF programs.
 #![allow(clippy::unwrap_used)]
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 use weave_common::policy::{AddressIdentity, Verdict};
 
 use crate::Direction;
-use crate::compile::Compiler;
+use crate::compile::PolicyCompiler;
 use crate::document::Document;
 use crate::field::Field;
 use crate::rules::RuleSet;
 use crate::selector::Selector;
 use crate::workload::{Port, Workload};
-use crate::world::{Holder, LocalPort, World};
+use crate::world::{AddressHolder, LocalPort, World};
 
 const WEB: IpAddr = address(1);
 const DB: IpAddr = address(2);
@@ -50,7 +50,7 @@ fn world(documents: impl IntoIterator<Item = Document>) -> World {
         world.ports.insert(number.into(), port);
         world.holders.insert(
             address(number),
-            Holder {
+            AddressHolder {
                 workload,
                 instance: 1,
             },
@@ -145,7 +145,7 @@ fn floods_are_denied_only_if_egress_rules_single_out_a_container() {
     for (except, is_denied) in [(json!(["10.0.0.2/32"]), true), (json!([]), false)] {
         let spec =
             json!({"egress": [{"to": [{"ipBlock": {"cidr": "10.0.0.0/30", "except": except}}]}]});
-        let tables = Compiler::default().compile(&world([policy("web", spec)]));
+        let tables = PolicyCompiler::default().compile(&world([policy("web", spec)]));
         let denies_floods = tables
             .verdicts
             .keys()
@@ -157,7 +157,7 @@ fn floods_are_denied_only_if_egress_rules_single_out_a_container() {
 #[test]
 fn the_number_of_a_rule_tells_whether_it_is_the_isolation() {
     let documents = APPS.map(|app| policy(app, json!({"ingress": [{"ports": [{"port": 80}]}]})));
-    let tables = Compiler::default().compile(&world(documents));
+    let tables = PolicyCompiler::default().compile(&world(documents));
     assert_eq!(tables.rules.len(), 2 * APPS.len());
     for (number, name) in tables.rules {
         let expected = if number & Verdict::ISOLATION == 0 {
@@ -179,7 +179,7 @@ fn rule_sets_that_fit_only_one_by_one_are_closed_until_the_rest_fits() {
         APPS.map(|app| policy(app, json!({"ingress": [{"from": blocks, "ports": ports}]})));
 
     assert_eq!(
-        Compiler::default()
+        PolicyCompiler::default()
             .compile(&world(documents))
             .too_large
             .len(),

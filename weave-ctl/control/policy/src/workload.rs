@@ -1,6 +1,8 @@
 //! Containers and pods as policy documents see them: namespace, labels and named ports.
 //!
-//! A `Workload` is built from a container's labels. Labels that may come from the image are kept apart, because they may restrict the container but must not grant it anything. The module also parses ports, and checks names, label keys and label values.
+//! A `Workload` is built from a container's labels. Labels that may come from the image are kept
+//! apart, because they may restrict the container but must not grant it anything. The module also
+//! parses ports, and checks names, label keys and label values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,7 +28,8 @@ const PORT_LABEL: &str = "weave.port.";
 const OTHER_VALUE: &str = "*";
 /// Maximum number of labels of a container.
 pub const MAX_LABELS: usize = 512;
-/// Maximum size of the description of a container in JSON, in bytes. Every host stores it, and the image chooses most of it.
+/// Maximum size of the description of a container in JSON, in bytes. Every host stores it, and the
+/// image chooses most of it.
 const MAX_BYTES: usize = 32 << 10;
 const PROTOCOLS: [(&str, u8); 5] = [
     ("tcp", TCP),
@@ -45,36 +48,39 @@ pub struct Workload {
     pub labels: Labels,
     /// Ports that documents may refer to by name.
     pub ports: BTreeSet<(String, Port)>,
-    #[serde(skip_serializing_if = "Inherited::is_empty")]
-    pub inherited: Inherited,
+    #[serde(skip_serializing_if = "InheritedFromImage::is_empty")]
+    pub inherited: InheritedFromImage,
     /// Value of the label [`sandbox::LABEL`]. It only restricts, so that of the image counts too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress: Option<String>,
 }
 
-/// What a container's image says about the container. Docker merges the labels of an image with those that the operator
-/// gives, so each of these may or may not be the operator's: it restricts the container, but grants nothing.
+/// What a container's image says about the container. Docker merges the labels of an image with
+/// those that the operator gives, so each of these may or may not be the operator's: it restricts
+/// the container, but grants nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Inherited {
+pub struct InheritedFromImage {
     pub(crate) labels: Labels,
     /// Other namespaces in which the labels would put the container.
     pub(crate) namespaces: BTreeSet<String>,
-    /// Whether the container's namespace is its Compose project, whose rights it has despite `namespaces`.
+    /// Whether the container's namespace is its Compose project, whose rights it has despite
+    /// `namespaces`.
     pub(crate) keeps_project: bool,
     /// Ports that the labels name.
     pub(crate) ports: BTreeSet<(String, Port)>,
 }
 
-impl Inherited {
+impl InheritedFromImage {
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
 impl Workload {
-    /// Describes a container by its labels. Labels with invalid keys are left out. Values that no selector can name are
-    /// replaced by `*`, because the description goes to all hosts, and such values are long and may be secret.
+    /// Describes a container by its labels. Labels with invalid keys are left out. Values that no
+    /// selector can name are replaced by `*`, because the description goes to all hosts, and such
+    /// values are long and may be secret.
     ///
     /// # Errors
     /// The reason why the labels cannot be used.
@@ -82,7 +88,8 @@ impl Workload {
         Self::of_docker(name, labels, &BTreeSet::new())
     }
 
-    /// As [`Self::of_container`]. The labels with the keys `inherited` may come from the container's image.
+    /// As [`Self::of_container`]. The labels with the keys `inherited` may come from the
+    /// container's image.
     ///
     /// # Errors
     /// The reason why the labels cannot be used.
@@ -121,7 +128,7 @@ impl Workload {
             name: text(name),
             namespace,
             ports: named_ports(&labels).collect::<Result<_, _>>()?,
-            inherited: Inherited {
+            inherited: InheritedFromImage {
                 keeps_project: project.is_some() && !namespaces.is_empty(),
                 namespaces,
                 ports: named_ports(&of_image).flatten().collect(),
@@ -197,7 +204,8 @@ pub struct Port {
 }
 
 impl Port {
-    /// Returns protocol and port as one number: the protocol in bits 16 to 23, the port in the bits below.
+    /// Returns protocol and port as one number: the protocol in bits 16 to 23, the port in the bits
+    /// below.
     pub(crate) fn index(self) -> u32 {
         protocol_port(self.protocol, self.number)
     }
@@ -278,7 +286,8 @@ fn check_word(text: &str, what: &'static str, max: usize) -> Result<(), PolicyEr
     ))
 }
 
-/// Checks the name of a namespace or document. Names of Compose projects are valid, unlike in Kubernetes.
+/// Checks the name of a namespace or document. Names of Compose projects are valid, unlike in
+/// Kubernetes.
 ///
 /// # Errors
 /// The rule that the name breaks.

@@ -1,6 +1,8 @@
 //! Snapshot of everything that policy verdicts depend on: documents, containers and nodes.
 //!
-//! The daemon fills the fields of a `World` and calls `finish`. The compiler and the explanations then only query it: which container has an address, which documents select it, and what the rules can know about the other end of a connection.
+//! The daemon fills the fields of a `World` and calls `finish`. The compiler and the explanations
+//! then only query it: which container has an address, which documents select it, and what the
+//! rules can know about the other end of a connection.
 
 mod selection;
 
@@ -16,51 +18,55 @@ use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
 
 use crate::Direction;
-use crate::block::Block;
+use crate::block::AddressBlock;
 use crate::document::{Document, NAME_LABEL};
-use crate::kubernetes::directory::Directory;
+use crate::kubernetes::directory::ClusterDirectory;
 use crate::kubernetes::node_ports::NODE_PORT_RANGE;
 use crate::published::PublishedPort;
 use crate::quarantine::Quarantine;
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet};
 use crate::sandbox;
-use crate::workload::{Inherited, Labels, Port, Workload};
+use crate::workload::{InheritedFromImage, Labels, Port, Workload};
 
 /// Input of [`crate::compile`] and [`crate::explain`].
 #[derive(Debug, Default)]
 pub struct World {
     pub documents: Vec<Arc<Document>>,
     /// Containers of all hosts, by address.
-    pub holders: BTreeMap<IpAddr, Holder>,
-    /// Containers on the external networks that this host has not joined, by address. Here these addresses mean something else, and
-    /// only published ports lead to the containers.
-    pub unjoined: BTreeMap<IpAddr, Holder>,
-    /// Address space of the other hosts that have a scope, with a stand-in for the containers that they have not labelled.
-    pub(crate) limited: BTreeMap<Block, Arc<Workload>>,
+    pub holders: BTreeMap<IpAddr, AddressHolder>,
+    /// Containers on the external networks that this host has not joined, by address. Here these
+    /// addresses mean something else, and only published ports lead to the containers.
+    pub unjoined: BTreeMap<IpAddr, AddressHolder>,
+    /// Address space of the other hosts that have a scope, with a stand-in for the containers that
+    /// they have not labelled.
+    pub(crate) limited: BTreeMap<AddressBlock, Arc<Workload>>,
     /// Interfaces of this host's containers, by the interface index of their port.
     pub ports: BTreeMap<u32, LocalPort>,
-    /// Containers of this host, by their addresses on secondary ports. These addresses mean something else on other hosts.
-    pub secondary: BTreeMap<IpAddr, Holder>,
-    /// Names of the interfaces on which no rule can be enforced, by the addresses of their containers on all hosts.
+    /// Containers of this host, by their addresses on secondary ports. These addresses mean
+    /// something else on other hosts.
+    pub secondary: BTreeMap<IpAddr, AddressHolder>,
+    /// Names of the interfaces on which no rule can be enforced, by the addresses of their
+    /// containers on all hosts.
     pub unfiltered: BTreeMap<IpAddr, Vec<String>>,
     /// Published ports of this host, each with a weave address of its container.
     pub published: BTreeMap<PublishedPort, IpAddr>,
-    /// Published ports of other hosts, by address and port there, each with a weave address and the port of its container.
-    /// Empty unless [`Self::has_admin_denials`].
+    /// Published ports of other hosts, by address and port there, each with a weave address and the
+    /// port of its container. Empty unless [`Self::has_admin_denials`].
     pub published_elsewhere: BTreeMap<(IpAddr, Port), Vec<(IpAddr, Port)>>,
     /// Allocation range, and the subnets of this host's networks outside it.
     pub subnets: Vec<IpNetwork>,
     /// Addresses of this host.
     pub host: BTreeSet<IpAddr>,
     /// Addresses of this host at which something needs no egress rule.
-    pub exempt: BTreeMap<IpAddr, Exemption>,
+    pub exempt: BTreeMap<IpAddr, EgressExemption>,
     /// Range of the IPv6 addresses that IPv4 addresses imply.
     pub ipv6: Option<Ipv6Range>,
     /// Whether a port to which rules have applied has unknown labels now.
     pub has_lost_labels: bool,
     /// Generated documents, by the value of [`sandbox::LABEL`].
     pub(crate) sandboxes: BTreeMap<String, Arc<Document>>,
-    /// Names that have led to an address, by the container's own address and that one. Only commands have them.
+    /// Names that have led to an address, by the container's own address and that one. Only
+    /// commands have them.
     pub(crate) resolved: BTreeMap<(IpAddr, IpAddr), Vec<String>>,
     /// Addresses for which a command assumes a DNS lookup that the kernel may not have seen.
     pub(crate) assumed: BTreeSet<IpAddr>,
@@ -68,12 +74,13 @@ pub struct World {
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
     /// Internal addresses of each node, by the addresses of its bridge.
     pub(crate) bridges: BTreeMap<IpAddr, Vec<IpAddr>>,
-    /// Endpoints of Services that are on this host itself, such as an API server. Empty unless kube-proxy uses IPVS.
+    /// Endpoints of Services that are on this host itself, such as an API server. Empty unless
+    /// kube-proxy uses IPVS.
     pub(crate) host_backends: BTreeSet<(IpAddr, Port)>,
     /// Services with backends, by address and port. Only commands have them.
-    pub services: BTreeMap<(IpAddr, Port), Frontend>,
+    pub services: BTreeMap<(IpAddr, Port), ServiceFrontend>,
     /// Nodes and their ports; for commands also the Services.
-    pub directory: Directory,
+    pub directory: ClusterDirectory,
     /// Generated documents. They are not among `documents`, so that they reset no connection.
     pub(crate) quarantines: Vec<Quarantine>,
     /// Labels of the namespaces, by name.
@@ -82,10 +89,11 @@ pub struct World {
 
 /// Destination on a container's own host that needs no egress rule (control.md 6.7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Exemption {
+pub enum EgressExemption {
     /// WeaveDNS answers at port 53.
     Dns,
-    /// The firewall brings the queries for port 53 to WeaveDNS, as long as no other server has that port.
+    /// The firewall brings the queries for port 53 to WeaveDNS, as long as no other server has that
+    /// port.
     RedirectedDns,
     /// IPVS translates the address of a Service, and the result is judged.
     VirtualServer,
@@ -93,7 +101,7 @@ pub enum Exemption {
     NodePorts,
 }
 
-impl Exemption {
+impl EgressExemption {
     /// Returns the ports, as ranges of [`Port::index`].
     pub(crate) fn ports(self) -> &'static [Range<u32>] {
         const DNS: [Range<u32>; 2] = [
@@ -109,8 +117,8 @@ impl Exemption {
         }
     }
 
-    /// Returns whether the rules judge the connection later, by its real destination. No tier applies before that. Any
-    /// other exemption can be denied by the tier `Admin`.
+    /// Returns whether the rules judge the connection later, by its real destination. No tier
+    /// applies before that. Any other exemption can be denied by the tier `Admin`.
     pub(crate) fn is_translated(self) -> bool {
         matches!(self, Self::VirtualServer | Self::NodePorts)
     }
@@ -124,7 +132,7 @@ const fn node_ports(protocol: u8) -> Range<u32> {
 
 /// Address and port of a Kubernetes Service.
 #[derive(Debug, Default)]
-pub struct Frontend {
+pub struct ServiceFrontend {
     pub namespace: String,
     pub name: String,
     /// Destinations to which kube-proxy translates it.
@@ -135,14 +143,15 @@ pub struct Frontend {
 
 /// Container that has an address.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Holder {
+pub struct AddressHolder {
     pub workload: Arc<Workload>,
     /// Number that tells the container from earlier holders of the address.
     pub instance: u64,
 }
 
-impl Holder {
-    /// Returns the number by which the BPF programs tell this container from other holders of its address.
+impl AddressHolder {
+    /// Returns the number by which the BPF programs tell this container from other holders of its
+    /// address.
     fn owner_number(&self) -> u32 {
         (mix(self.instance) as u32 & !AddressIdentity::SECONDARY).max(AddressIdentity::HOST + 1)
     }
@@ -157,11 +166,12 @@ pub struct LocalPort {
     /// ID of the container's network namespace in that of the host.
     pub netns_id: Option<i32>,
     /// `None` for a port of the weave bridge.
-    pub secondary: Option<Secondary>,
+    pub secondary: Option<SecondaryPort>,
 }
 
 impl LocalPort {
-    /// Returns the interface index of the container's port on the weave bridge, given this port's own `ifindex`.
+    /// Returns the interface index of the container's port on the weave bridge, given this port's
+    /// own `ifindex`.
     fn primary_ifindex(&self, ifindex: u32) -> u32 {
         self.secondary
             .as_ref()
@@ -172,7 +182,7 @@ impl LocalPort {
 
 /// Host end of an interface that weave has not made, such as Docker's `eth0` (control.md 6.9).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Secondary {
+pub struct SecondaryPort {
     /// Interface index of the container's port on the weave bridge; `None` if that is gone.
     pub primary: Option<u32>,
     /// Name of the bridge that the port belongs to, if any.
@@ -181,21 +191,21 @@ pub struct Secondary {
 
 /// Other end of a connection, with all that rules can ask about it.
 #[derive(Clone, Copy)]
-pub(crate) struct Remote<'a> {
-    pub(crate) addresses: Block,
+pub(crate) struct RemoteEnd<'a> {
+    pub(crate) addresses: AddressBlock,
     pub(crate) workload: Option<&'a Workload>,
     pub(crate) node: Option<&'a Labels>,
     /// Further addresses by which blocks match it: a node's packets to pods come from its bridge.
     pub(crate) aliases: &'a [IpAddr],
     pub(crate) is_host: bool,
-    pub(crate) exemption: Option<Exemption>,
+    pub(crate) exemption: Option<EgressExemption>,
     /// Names that have led the container to the address.
     pub(crate) names: &'a [String],
 }
 
-impl Remote<'_> {
+impl RemoteEnd<'_> {
     /// Returns addresses about which nothing else is known.
-    pub(crate) fn outside(addresses: Block) -> Self {
+    pub(crate) fn outside(addresses: AddressBlock) -> Self {
         Self {
             addresses,
             workload: None,
@@ -217,7 +227,8 @@ impl Remote<'_> {
 }
 
 impl World {
-    /// Completes the snapshot once its fields are filled: orders the documents, and gives each namespace its labels.
+    /// Completes the snapshot once its fields are filled: orders the documents, and gives each
+    /// namespace its labels.
     #[must_use]
     pub fn finish(mut self) -> Self {
         // The document added last wins if two have the same name.
@@ -266,9 +277,10 @@ impl World {
         self
     }
 
-    /// Returns the other addresses for which a `Deny` of a block holds: the IPv6 addresses that it implies, and if it is the weave
-    /// address of a local container, those of the container's secondary ports.
-    fn implied_by(&self, block: Block) -> Vec<Block> {
+    /// Returns the other addresses for which a `Deny` of a block holds: the IPv6 addresses that it
+    /// implies, and if it is the weave address of a local container, those of the container's
+    /// secondary ports.
+    fn implied_by(&self, block: AddressBlock) -> Vec<AddressBlock> {
         let mut all: Vec<_> = self
             .ipv6
             .into_iter()
@@ -280,15 +292,15 @@ impl World {
             all.extend(
                 others
                     .filter(|other| self.secondary.contains_key(other))
-                    .map(Block::from),
+                    .map(AddressBlock::from),
             );
         }
         all
     }
 
-    /// Assigns addresses to a container. `None` stands for a container with unknown labels, and removes the addresses
-    /// from their earlier holder.
-    pub fn set_holder(&mut self, addresses: &[IpAddr], holder: Option<&Holder>) {
+    /// Assigns addresses to a container. `None` stands for a container with unknown labels, and
+    /// removes the addresses from their earlier holder.
+    pub fn set_holder(&mut self, addresses: &[IpAddr], holder: Option<&AddressHolder>) {
         for address in addresses {
             match holder {
                 Some(holder) => self.holders.insert(*address, holder.clone()),
@@ -297,7 +309,8 @@ impl World {
         }
     }
 
-    /// Makes the [`Self::unjoined`] containers known by their addresses, for commands that are about the whole cluster.
+    /// Makes the [`Self::unjoined`] containers known by their addresses, for commands that are
+    /// about the whole cluster.
     pub fn include_unjoined(&mut self) {
         let mut unjoined = std::mem::take(&mut self.unjoined);
         unjoined.retain(|address, _| self.workload(*address).is_none());
@@ -305,7 +318,8 @@ impl World {
         self.unjoined = unjoined;
     }
 
-    /// Undoes [`Self::include_unjoined`] for the selected addresses. In this host's packets, they are those of outside machines.
+    /// Undoes [`Self::include_unjoined`] for the selected addresses. In this host's packets, they
+    /// are those of outside machines.
     pub fn exclude_unjoined(&mut self, is_selected: impl Fn(IpAddr) -> bool) {
         for address in self
             .unjoined
@@ -316,14 +330,17 @@ impl World {
         }
     }
 
-    /// Adds the port of a container that has ended, to explain its last flows. A later holder keeps its addresses.
+    /// Adds the port of a container that has ended, to explain its last flows. A later holder keeps
+    /// its addresses.
     pub fn add_ended(&mut self, ifindex: u32, port: &LocalPort) {
         if let Some(workload) = &port.workload {
             for address in &port.addresses {
-                self.secondary.entry(*address).or_insert_with(|| Holder {
-                    workload: Arc::clone(workload),
-                    instance: 0,
-                });
+                self.secondary
+                    .entry(*address)
+                    .or_insert_with(|| AddressHolder {
+                        workload: Arc::clone(workload),
+                        instance: 0,
+                    });
             }
             self.sandboxes.extend(
                 workload
@@ -343,7 +360,8 @@ impl World {
         );
     }
 
-    /// Sets the unfiltered interfaces of the container with these addresses. Other hosts may send any text as their names.
+    /// Sets the unfiltered interfaces of the container with these addresses. Other hosts may send
+    /// any text as their names.
     pub fn set_unfiltered(&mut self, addresses: &[IpAddr], names: &[String]) {
         let printable: Vec<String> = names
             .iter()
@@ -360,14 +378,15 @@ impl World {
         }
     }
 
-    /// Adds address space of a host that is limited to some namespaces. A rule that denies one of them also denies the
-    /// addresses without a container there, so that the host cannot escape it by publishing no labels.
+    /// Adds address space of a host that is limited to some namespaces. A rule that denies one of
+    /// them also denies the addresses without a container there, so that the host cannot escape it
+    /// by publishing no labels.
     pub fn limit(&mut self, space: IpNetwork, host: &str, namespaces: &BTreeSet<String>) {
         let stand_in = Workload {
             name: format!("(unlabelled, on {host})"),
-            inherited: Inherited {
+            inherited: InheritedFromImage {
                 namespaces: namespaces.clone(),
-                ..Inherited::default()
+                ..InheritedFromImage::default()
             },
             ..Workload::default()
         };
@@ -375,17 +394,17 @@ impl World {
     }
 
     /// Returns addresses that no container is known to have.
-    pub(crate) fn unlabelled(&self, addresses: Block) -> Remote<'_> {
+    pub(crate) fn unlabelled(&self, addresses: AddressBlock) -> RemoteEnd<'_> {
         let last = self.limited.range(..=addresses).next_back();
         let enclosing = last.filter(|(space, _)| space.contains(addresses));
-        Remote {
+        RemoteEnd {
             workload: enclosing.map(|(_, stand_in)| &**stand_in),
-            ..Remote::outside(addresses)
+            ..RemoteEnd::outside(addresses)
         }
     }
 
-    /// Returns whether connections that `earlier` allowed may now be forbidden, because documents or labels have
-    /// changed. Containers that come and go do not affect existing connections.
+    /// Returns whether connections that `earlier` allowed may now be forbidden, because documents
+    /// or labels have changed. Containers that come and go do not affect existing connections.
     #[must_use]
     pub fn may_forbid_more_than(&self, earlier: &Self) -> bool {
         !self.has_same_documents(earlier)
@@ -404,7 +423,8 @@ impl World {
             && pairs.all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
     }
 
-    /// Returns the addresses whose container differs from that in `earlier`; `None` if more than that has changed.
+    /// Returns the addresses whose container differs from that in `earlier`; `None` if more than
+    /// that has changed.
     pub(crate) fn changed_holders(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
         let is_same = self.has_same_documents(earlier)
             && (&self.ports, &self.host, &self.nodes)
@@ -452,7 +472,8 @@ impl World {
             || local.any(|workload| workload.egress.is_some())
     }
 
-    /// Returns whether the port with this interface index is closed, or has rules that are not in audit mode.
+    /// Returns whether the port with this interface index is closed, or has rules that are not in
+    /// audit mode.
     #[must_use]
     pub fn restricts_port(&self, ifindex: u32) -> bool {
         match self
@@ -490,8 +511,8 @@ impl World {
         self.sandboxes.get(workload.egress.as_ref()?)
     }
 
-    /// Returns a policy that selects the container and is not in audit mode. For `None`, a container with unknown
-    /// labels, every such policy counts.
+    /// Returns a policy that selects the container and is not in audit mode. For `None`, a
+    /// container with unknown labels, every such policy counts.
     #[must_use]
     pub fn enforced_on(&self, workload: Option<&Workload>) -> Option<&Arc<Document>> {
         self.policies()
@@ -502,7 +523,8 @@ impl World {
             .or_else(|| self.sandbox_of(workload?))
     }
 
-    /// Returns the addresses that have another container than in `earlier`, or none, each with that earlier one.
+    /// Returns the addresses that have another container than in `earlier`, or none, each with that
+    /// earlier one.
     pub fn vacated_since<'a>(
         &'a self,
         earlier: &'a Self,
@@ -514,11 +536,13 @@ impl World {
             .map(|(address, holder)| (*address, &*holder.workload))
     }
 
-    /// Returns whether this host may pass a connection from `client` on to `target`: neither the egress rules of the one
-    /// nor the ingress rules of the other deny it, on whichever host they run.
+    /// Returns whether this host may pass a connection from `client` on to `target`: neither the
+    /// egress rules of the one nor the ingress rules of the other deny it, on whichever host they
+    /// run.
     #[must_use]
     pub fn allows(&self, client: IpAddr, target: IpAddr, port: Port) -> bool {
-        // Processes of this host need no rule here, and other hosts know them by the bridge's address.
+        // Processes of this host need no rule here, and other hosts know them by the bridge's
+        // address.
         if client.is_loopback() || self.remote(client).is_host {
             return true;
         }
@@ -540,8 +564,9 @@ impl World {
             })
     }
 
-    /// Returns the address `other` as the container at `own` sees it: this host is its own host only if it runs here.
-    pub(crate) fn remote_of(&self, own: IpAddr, other: IpAddr) -> Remote<'_> {
+    /// Returns the address `other` as the container at `own` sees it: this host is its own host
+    /// only if it runs here.
+    pub(crate) fn remote_of(&self, own: IpAddr, other: IpAddr) -> RemoteEnd<'_> {
         let mut remote = self.remote(other);
         remote.is_host = other.is_loopback() || (remote.is_host && self.port_of(own).is_some());
         remote.names = self.resolved.get(&(own, other)).map_or(&[], Vec::as_slice);
@@ -566,7 +591,8 @@ impl World {
             .map(|holder| &*holder.workload)
     }
 
-    /// Returns all ports of the container behind the port with this interface index, including that one.
+    /// Returns all ports of the container behind the port with this interface index, including that
+    /// one.
     pub fn ports_beside(&self, ifindex: u32) -> impl Iterator<Item = (u32, &LocalPort)> {
         let own = self.ports.get(&ifindex);
         self.ports
@@ -581,7 +607,8 @@ impl World {
             })
     }
 
-    /// Returns all addresses of the container on this host that has one; only that one if there is no such container.
+    /// Returns all addresses of the container on this host that has one; only that one if there is
+    /// no such container.
     #[must_use]
     pub fn addresses_beside(&self, address: IpAddr) -> Vec<IpAddr> {
         match self.port_of(address) {
@@ -620,7 +647,8 @@ impl World {
         }
     }
 
-    /// Returns whether an address and port are those of a Kubernetes Service that has only pods behind it.
+    /// Returns whether an address and port are those of a Kubernetes Service that has only pods
+    /// behind it.
     #[must_use]
     pub fn is_service_of_pods(&self, address: IpAddr, port: Port) -> bool {
         let backends = self
@@ -634,9 +662,9 @@ impl World {
         })
     }
 
-    pub(crate) fn remote(&self, address: IpAddr) -> Remote<'_> {
+    pub(crate) fn remote(&self, address: IpAddr) -> RemoteEnd<'_> {
         let workload = self.workload(address);
-        Remote {
+        RemoteEnd {
             addresses: address.into(),
             workload: workload.or(self.unlabelled(address.into()).workload),
             node: if workload.is_none() {

@@ -1,4 +1,5 @@
-//! Reads the policy documents of a YAML or JSON file. Any error rejects the whole file and names its line.
+//! Reads the policy documents of a YAML or JSON file. Any error rejects the whole file and names
+//! its line.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,7 +10,7 @@ use serde_saphyr::Spanned;
 
 use crate::PolicyError;
 use crate::document::Document;
-use crate::field::{Field, Invalid};
+use crate::field::{Field, InvalidField};
 
 /// Maximum size of a file, in bytes.
 pub const MAX_FILE: usize = 8 << 20;
@@ -29,7 +30,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
         with_snippet: false,
         budget: serde_saphyr::budget! { max_documents: 20_000, max_nodes: 1_000_000, max_events: 2_000_000 },
     };
-    let roots: Vec<Spanned<Node>> = serde_saphyr::from_str_multiple_with_options(text, options)
+    let roots: Vec<Spanned<YamlNode>> = serde_saphyr::from_str_multiple_with_options(text, options)
         .map_err(|error| {
             let line = error.location().map_or(1, |location| location.line());
             PolicyError::Yaml(error.to_string()).at(format!("{file}:{line}"))
@@ -57,7 +58,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
     Ok(all)
 }
 
-fn documents(value: &Value) -> Result<Vec<Document>, Invalid> {
+fn documents(value: &Value) -> Result<Vec<Document>, InvalidField> {
     let root = Field::strict(value);
     if !root.exists()
         || value["kind"]
@@ -70,13 +71,13 @@ fn documents(value: &Value) -> Result<Vec<Document>, Invalid> {
 }
 
 /// YAML value with the positions of its parts.
-enum Node {
+enum YamlNode {
     Scalar(Value),
-    List(Vec<Spanned<Node>>),
-    Mapping(Vec<(Spanned<String>, Node)>),
+    List(Vec<Spanned<YamlNode>>),
+    Mapping(Vec<(Spanned<String>, YamlNode)>),
 }
 
-impl Node {
+impl YamlNode {
     fn to_json(&self) -> Value {
         match self {
             Self::Scalar(value) => value.clone(),
@@ -88,7 +89,8 @@ impl Node {
         }
     }
 
-    /// Returns the line of the field at [`Invalid::path`], or else that of the closest field around it.
+    /// Returns the line of the field at [`InvalidField::path`], or else that of the closest field
+    /// around it.
     fn line_of(&self, path: &str) -> Option<u64> {
         let (location, node, rest) = match self {
             Self::Scalar(_) => return None,
@@ -115,7 +117,7 @@ impl Node {
     }
 }
 
-impl<'de> Deserialize<'de> for Node {
+impl<'de> Deserialize<'de> for YamlNode {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(NodeVisitor)
     }
@@ -125,14 +127,14 @@ struct NodeVisitor;
 
 macro_rules! visit_scalars {
     ($($method:ident: $type:ty),+) => {$(
-        fn $method<E>(self, value: $type) -> Result<Node, E> {
-            Ok(Node::Scalar(value.into()))
+        fn $method<E>(self, value: $type) -> Result<YamlNode, E> {
+            Ok(YamlNode::Scalar(value.into()))
         }
     )+};
 }
 
 impl<'de> Visitor<'de> for NodeVisitor {
-    type Value = Node;
+    type Value = YamlNode;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a text, number, list or mapping")
@@ -140,26 +142,26 @@ impl<'de> Visitor<'de> for NodeVisitor {
 
     visit_scalars!(visit_bool: bool, visit_i64: i64, visit_u64: u64, visit_str: &str);
 
-    fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Node, E> {
+    fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<YamlNode, E> {
         // JSON would turn NaN and infinity into null, and `port: null` would mean all ports.
         let number = serde_json::Number::from_f64(value)
             .ok_or_else(|| E::custom("the number is not finite"))?;
-        Ok(Node::Scalar(number.into()))
+        Ok(YamlNode::Scalar(number.into()))
     }
 
-    fn visit_unit<E>(self) -> Result<Node, E> {
-        Ok(Node::Scalar(Value::Null))
+    fn visit_unit<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar(Value::Null))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Node, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<YamlNode, A::Error> {
         std::iter::from_fn(|| items.next_element().transpose())
             .collect::<Result<_, _>>()
-            .map(Node::List)
+            .map(YamlNode::List)
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Node, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<YamlNode, A::Error> {
         std::iter::from_fn(|| fields.next_entry().transpose())
             .collect::<Result<_, _>>()
-            .map(Node::Mapping)
+            .map(YamlNode::Mapping)
     }
 }

@@ -1,5 +1,5 @@
-//! A real node for tests of the HTTP interface and its clients. It has no host and no peers, and its saves succeed at
-//! once.
+//! A real node for tests of the HTTP interface and its clients. It has no host and no peers, and
+//! its saves succeed at once.
 
 #![allow(clippy::unwrap_used)]
 
@@ -11,14 +11,16 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use futures_util::FutureExt as _;
 use weave_api_types::Report;
-use weave_compat::http::{Control, ReportSource, Status};
+use weave_compat::http::{ControlRouteState, ReportSource, StatusSource};
 use weave_ipam::mode::InitMode;
-use weave_node::{AddressConfig, Config, Input, Node, Output, PeerIdentity, Saved, Time};
-use weave_node_handle::Inbox;
+use weave_node::{
+    AddressConfig, Config, Node, NodeInput, NodeOutput, PeerIdentity, SavedNodeState, Time,
+};
+use weave_node_handle::NodeInbox;
 use weave_paths::mtu::Mtu;
 use weave_types::name::PeerName;
 
-use crate::http::{Health, control_router};
+use crate::http::{HealthState, control_router};
 
 /// ID of a container that Docker reports as ended.
 pub const ENDED: &str = "ended";
@@ -35,7 +37,7 @@ pub fn config() -> Config {
         discovery: true,
         conn_limit: 0,
         full_mesh_limit: usize::MAX,
-        targets: weave_node::Targets::default(),
+        targets: weave_node::PeersToDial::default(),
         passwords: None,
         host_key: Default::default(),
         node_key: None,
@@ -77,9 +79,9 @@ pub fn bare_config() -> Config {
 
 /// Starts a node, which runs as long as the result or a clone of it exists.
 #[must_use]
-pub fn start(config: Config) -> Control {
+pub fn start(config: Config) -> ControlRouteState {
     let (node, inbox) = weave_node_handle::channel();
-    let control = Control {
+    let control = ControlRouteState {
         node,
         port: config.paths.port,
         default_subnet: config
@@ -96,14 +98,14 @@ pub fn start(config: Config) -> Control {
     control
 }
 
-async fn run(config: Config, mut inbox: Inbox) {
+async fn run(config: Config, mut inbox: NodeInbox) {
     let started = Instant::now();
     let time = || Time {
         since_boot: Duration::ZERO,
         now: started.elapsed(),
         unix_ms: 1_700_000_000_000,
     };
-    let saved = Saved {
+    let saved = SavedNodeState {
         identity: PeerIdentity::new(config.paths.name),
         addresses: None,
         values: BTreeMap::new(),
@@ -121,9 +123,9 @@ async fn run(config: Config, mut inbox: Inbox) {
 
         for output in outputs {
             match output {
-                Output::Answer(id, result) => inbox.answer(id, result),
-                Output::Save(_) => node.handle(time(), Input::Saved(Ok(()))),
-                Output::FindAttached => node.handle(time(), Input::Attached(Vec::new())),
+                NodeOutput::Answer(id, result) => inbox.answer(id, result),
+                NodeOutput::Save(_) => node.handle(time(), NodeInput::Saved(Ok(()))),
+                NodeOutput::FindAttached => node.handle(time(), NodeInput::Attached(Vec::new())),
                 _ => {}
             }
         }
@@ -138,22 +140,22 @@ async fn run(config: Config, mut inbox: Inbox) {
 
 /// Returns a source of status that always has this report.
 #[must_use]
-pub fn recorded(report: Report) -> Health {
+pub fn recorded(report: Report) -> HealthState {
     healthy(Arc::new(move |_| {
         std::future::ready(Ok(report.clone())).boxed()
     }))
 }
 
-fn healthy(report: ReportSource) -> Health {
+fn healthy(report: ReportSource) -> HealthState {
     let is_ready = Arc::new(AtomicBool::new(true));
-    Health {
-        status: Status { report, is_ready },
+    HealthState {
+        status: StatusSource { report, is_ready },
         joined: tokio::sync::watch::channel(Ok(())).1,
     }
 }
 
 /// Returns the control routes of a node, with its own report.
-pub fn router(control: &Control) -> Router {
+pub fn router(control: &ControlRouteState) -> Router {
     let node = control.node.clone();
     let report = move |detail| {
         let node = node.clone();

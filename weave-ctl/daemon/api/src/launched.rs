@@ -6,20 +6,22 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use weave_types::file;
 
-/// File name in the run directory. `weave reset` removes all files there whose names start with `weave`.
+/// File name in the run directory. `weave reset` removes all files there whose names start with
+/// `weave`.
 const FILE_NAME: &str = "weave-launched.json";
 
 /// Options of the latest daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Launched {
+pub struct LaunchedOptions {
     /// Name of the bridge, which remains when the daemon ends.
     pub bridge: String,
     /// Value of `--http-addr`; empty for no control interface. `None` while the daemon is starting.
     pub http_addr: Option<String>,
 }
 
-impl Launched {
-    /// Reads the file. Returns `None` if no daemon has become ready since the last boot or `weave reset`.
+impl LaunchedOptions {
+    /// Reads the file. Returns `None` if no daemon has become ready since the last boot or `weave
+    /// reset`.
     #[must_use]
     pub fn read(run_dir: &Path) -> Option<Self> {
         file::read_json(&run_dir.join(FILE_NAME))
@@ -55,16 +57,16 @@ mod tests {
     #[test]
     fn options_are_read_as_written() {
         let dir = tempfile::tempdir().unwrap();
-        Launched::begin(dir.path()).unwrap();
-        assert_eq!(Launched::read(dir.path()), None);
-        let launched = Launched {
+        LaunchedOptions::begin(dir.path()).unwrap();
+        assert_eq!(LaunchedOptions::read(dir.path()), None);
+        let launched = LaunchedOptions {
             bridge: "wv".to_owned(),
             http_addr: Some("127.0.0.1:6785".to_owned()),
         };
         launched.write(dir.path()).unwrap();
-        assert_eq!(Launched::read(dir.path()), Some(launched));
-        Launched::begin(dir.path()).unwrap();
-        let next = Launched::read(dir.path()).unwrap();
+        assert_eq!(LaunchedOptions::read(dir.path()), Some(launched));
+        LaunchedOptions::begin(dir.path()).unwrap();
+        let next = LaunchedOptions::read(dir.path()).unwrap();
         assert_eq!((next.bridge.as_str(), next.http_addr), ("wv", None));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }

@@ -1,7 +1,8 @@
 //! HTTP client for the daemon's control interface, over TCP or a Unix socket (cli.md 1.2).
 //!
-//! Any user can listen on a free TCP port. The client therefore prefers the daemon's Unix socket, sends secrets nowhere
-//! else, and sends nothing to a server on this host before the kernel has confirmed that root runs it.
+//! Any user can listen on a free TCP port. The client therefore prefers the daemon's Unix socket,
+//! sends secrets nowhere else, and sends nothing to a server on this host before the kernel has
+//! confirmed that root runs it.
 
 use std::io;
 use std::io::ErrorKind::{ConnectionRefused, NotFound};
@@ -17,20 +18,20 @@ use tokio::net::{TcpStream, UnixStream};
 use weave_api_types::v1::{self, Method, Operation, Route};
 use weave_docker::http;
 use weave_linux::process::helper::STANDBY;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_types::stream::Stream;
 
 use super::advice::how_to_start;
 use super::failure::Failure;
 use super::output::wording;
 use super::presence;
-use weave_api::launched::Launched;
+use weave_api::launched::LaunchedOptions;
 use weave_http::{CONTROL_SOCKET, Caller};
 
 /// Time limit for connecting. There is none for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// First interval between checks whether a local server has accepted the connection. It doubles up to [`START_POLL`], as a
-/// daemon accepts only at the end of its start.
+/// First interval between checks whether a local server has accepted the connection. It doubles up
+/// to [`START_POLL`], as a daemon accepts only at the end of its start.
 const ACCEPT_POLL: Duration = Duration::from_millis(5);
 /// Maximum wait for a running daemon that does not listen yet.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,7 +56,7 @@ pub const DISABLED: u8 = 4;
 
 /// Client of the daemon's control interface.
 #[derive(Debug, Clone)]
-pub struct Client {
+pub struct DaemonClient {
     address: String,
     run_dir: PathBuf,
     waits_for_start: bool,
@@ -70,11 +71,11 @@ type Body = (Bytes, &'static str);
 /// Value of the header `Accept`.
 type Accept = Option<&'static str>;
 /// Outcome of a request.
-type Response = Result<Reply, RequestError>;
+type Response = Result<HttpReply, RequestError>;
 
 /// HTTP response of any status.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reply {
+pub struct HttpReply {
     pub status: u16,
     /// Whether the response has the header `Retry-After`.
     pub asks_for_retry: bool,
@@ -109,9 +110,10 @@ impl RequestError {
     }
 }
 
-impl Client {
-    /// Creates a client. `address` is `host:port` or the path of a Unix socket, or a comma-separated list of which
-    /// the first is used; `run_dir` is where the lock shows whether a daemon runs.
+impl DaemonClient {
+    /// Creates a client. `address` is `host:port` or the path of a Unix socket, or a
+    /// comma-separated list of which the first is used; `run_dir` is where the lock shows whether a
+    /// daemon runs.
     #[must_use]
     pub fn new(address: &str, run_dir: &Path) -> Self {
         let address = address
@@ -174,7 +176,7 @@ impl Client {
         })
     }
 
-    async fn request_route(&self, route: Route, body: Vec<u8>) -> Result<Reply, Failure> {
+    async fn request_route(&self, route: Route, body: Vec<u8>) -> Result<HttpReply, Failure> {
         let client = Self {
             has_secrets: route.is_secret,
             ..self.clone()
@@ -183,7 +185,7 @@ impl Client {
 
         let response = client.request_with_retry(route.method.as_str(), route.path, body, None);
         match response.await {
-            Ok(Reply { status: 404, .. }) => Err(Failure::new(DISABLED, UNKNOWN_ROUTE)),
+            Ok(HttpReply { status: 404, .. }) => Err(Failure::new(DISABLED, UNKNOWN_ROUTE)),
             Ok(reply) => Ok(reply),
             Err(error) => Err(Failure::new(error.code(), self.explain(&error))),
         }
@@ -197,8 +199,9 @@ impl Client {
         self.request_accepting(method, path, form, None).await
     }
 
-    /// Sends a request with an `Accept` header. Waits for a daemon that starts, or that restarts because another host
-    /// has its name, so that systemd units and scripts can attach containers at boot without checking first.
+    /// Sends a request with an `Accept` header. Waits for a daemon that starts, or that restarts
+    /// because another host has its name, so that systemd units and scripts can attach containers
+    /// at boot without checking first.
     ///
     /// # Errors
     /// If no response arrives, or a process other than the daemon listens.
@@ -247,7 +250,7 @@ impl Client {
             }
 
             tokio::time::sleep(START_POLL).await;
-            if Lock::holder(&self.run_dir).is_none() {
+            if DaemonLock::holder(&self.run_dir).is_none() {
                 let is_restarting = started.elapsed() < RESTART_TIMEOUT
                     && presence::is_restart_pending(&self.run_dir);
                 if !is_restarting {
@@ -257,11 +260,11 @@ impl Client {
         }
     }
 
-    /// Address at which the running daemon listens, if it differs from this client's; empty if the daemon has no
-    /// control interface.
+    /// Address at which the running daemon listens, if it differs from this client's; empty if the
+    /// daemon has no control interface.
     fn other_address(&self) -> Option<String> {
-        Lock::holder(&self.run_dir)?;
-        let listens = Launched::read(&self.run_dir)?.http_addr?;
+        DaemonLock::holder(&self.run_dir)?;
+        let listens = LaunchedOptions::read(&self.run_dir)?.http_addr?;
 
         // Only ports are compared: the daemon may be bound to all addresses, and may be restarting.
         let is_socket =
@@ -307,7 +310,7 @@ impl Client {
             let asks_for_retry = response.headers().contains_key(RETRY_AFTER);
             let body = http::read_body(response.into_body(), BODY_LIMIT).await?;
             let body = String::from_utf8_lossy(&body).into_owned();
-            Ok(Reply {
+            Ok(HttpReply {
                 status,
                 asks_for_retry,
                 body,
@@ -337,7 +340,7 @@ impl Client {
                 "this command sends a secret, and needs the daemon's Unix socket: unset WEAVE_HTTP_ADDR, or set it to that socket",
             ))
         } else if is_own
-            && Lock::holder(&self.run_dir).is_none()
+            && DaemonLock::holder(&self.run_dir).is_none()
             && STANDBY.pid(&self.run_dir).is_some()
         {
             // The standby process keeps the port open for the next daemon.
@@ -348,15 +351,17 @@ impl Client {
         verify(&self.address, connected)
     }
 
-    /// Returns whether the address means the daemon of the run directory, as opposed to one that the user has named.
+    /// Returns whether the address means the daemon of the run directory, as opposed to one that
+    /// the user has named.
     fn is_for_own_daemon(&self) -> bool {
-        let listens = Launched::read(&self.run_dir).and_then(|launched| launched.http_addr);
+        let listens = LaunchedOptions::read(&self.run_dir).and_then(|launched| launched.http_addr);
         self.follows_daemon
             || listens
                 .is_some_and(|listens| Self::new(&listens, &self.run_dir).address == self.address)
     }
 
-    /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`] (cli.md 1.2).
+    /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`]
+    /// (cli.md 1.2).
     ///
     /// # Errors
     /// If no response arrives, or its status is not 2xx.
@@ -369,7 +374,8 @@ impl Client {
         self.outcome(self.request(method, path, form).await)
     }
 
-    /// Like [`Self::call`], but returns `None` if the requested component of the daemon is disabled.
+    /// Like [`Self::call`], but returns `None` if the requested component of the daemon is
+    /// disabled.
     ///
     /// # Errors
     /// If no response arrives, or its status is neither 2xx nor 404.
@@ -380,7 +386,8 @@ impl Client {
         }
     }
 
-    /// Runs a request that may have to wait for addresses. Says why it waits, and ends with that reason after `limit`.
+    /// Runs a request that may have to wait for addresses. Says why it waits, and ends with that
+    /// reason after `limit`.
     ///
     /// # Errors
     /// If the request fails, or `limit` passes.
@@ -448,15 +455,15 @@ impl Client {
     pub fn outcome(&self, response: Response) -> Result<String, Failure> {
         match response {
             Ok(reply) if reply.status / 100 == 2 => Ok(reply.body),
-            Ok(Reply { status: 404, .. }) => Err(Failure::silent(DISABLED)),
-            Ok(Reply { body, .. }) => Err(Failure::error(body)),
+            Ok(HttpReply { status: 404, .. }) => Err(Failure::silent(DISABLED)),
+            Ok(HttpReply { body, .. }) => Err(Failure::error(body)),
             Err(error) => Err(Failure::new(error.code(), self.explain(&error))),
         }
     }
 
     /// Returns the message about a request that has got no response.
     fn explain(&self, e: &RequestError) -> String {
-        match Lock::holder(&self.run_dir) {
+        match DaemonLock::holder(&self.run_dir) {
             _ if matches!(e, RequestError::Impostor { .. }) => e.to_string(),
             None if presence::is_restart_pending(&self.run_dir) => crate::output::shared_wording(
                 format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)"),

@@ -10,8 +10,8 @@ use weave_mesh::crypto::Password;
 use weave_types::paths::{Paths, absolute};
 
 use super::Failure;
-use super::client::Client;
-use weave_api::launched::Launched;
+use super::client::DaemonClient;
+use weave_api::launched::LaunchedOptions;
 
 /// Default address of the control interface.
 const HTTP_ADDR: &str = "127.0.0.1:6784";
@@ -20,7 +20,8 @@ const BRIDGE: &str = "weave";
 /// Environment variable with the cluster's password.
 pub const PASSWORD: &str = "WEAVE_PASSWORD";
 
-/// Environment variables of Weave Net that no longer have any effect, and the reason that is printed.
+/// Environment variables of Weave Net that no longer have any effect, and the reason that is
+/// printed.
 const WITHOUT_EFFECT: [(&str, &str); 2] = [
     (
         "WEAVE_DOCKER_ARGS",
@@ -29,7 +30,8 @@ const WITHOUT_EFFECT: [(&str, &str); 2] = [
     ("AWSVPC", "there is no AWSVPC mode"),
 ];
 
-/// Settings that every command needs: those from environment variables, with their defaults applied, and `--local`.
+/// Settings that every command needs: those from environment variables, with their defaults
+/// applied, and `--local`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Env {
     /// `WEAVE_HTTP_ADDR`: control API.
@@ -53,7 +55,8 @@ pub struct Env {
     pub dns_domain: Option<String>,
     /// `DOCKER_BRIDGE`: Docker's bridge.
     pub docker_bridge: String,
-    /// `WEAVE_FOREGROUND` is set: `launch` runs the daemon in the foreground, as in the container image.
+    /// `WEAVE_FOREGROUND` is set: `launch` runs the daemon in the foreground, as in the container
+    /// image.
     pub foreground: bool,
     /// `WEAVE_PLUGIN_DIR`: directory in which Docker looks for plugins.
     pub plugin_dir: PathBuf,
@@ -63,8 +66,8 @@ pub struct Env {
     pub paths: Paths,
     /// Warnings about variables that have no effect.
     pub notes: Vec<String>,
-    /// Whether `--local` was given: the command runs even if Docker's client is set up for another machine, and
-    /// `version` omits its first line.
+    /// Whether `--local` was given: the command runs even if Docker's client is set up for another
+    /// machine, and `version` omits its first line.
     pub local: bool,
 }
 
@@ -79,8 +82,8 @@ pub struct DockerEnv {
     pub context: Option<String>,
     /// `DOCKER_CONFIG`, or `~/.docker`.
     pub config_dir: PathBuf,
-    /// Address at which Docker's client reaches the engine: `-H` in `DOCKER_CLIENT_ARGS`, `DOCKER_CLIENT_HOST` or
-    /// `DOCKER_HOST`.
+    /// Address at which Docker's client reaches the engine: `-H` in `DOCKER_CLIENT_ARGS`,
+    /// `DOCKER_CLIENT_HOST` or `DOCKER_HOST`.
     pub client: Option<String>,
     /// `PROXY_HOST`: host in the printed addresses of the proxy.
     pub given_proxy_host: Option<String>,
@@ -148,7 +151,8 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Value of an option in the arguments for a Docker client: `-H X`, `-H=X`, `-HX`, `--host X` or `--host=X`.
+/// Value of an option in the arguments for a Docker client: `-H X`, `-H=X`, `-HX`, `--host X` or
+/// `--host=X`.
 fn option(words: &str, short: &str, long: &str) -> Option<String> {
     let mut words = words.split_whitespace();
     while let Some(word) = words.next() {
@@ -178,8 +182,8 @@ impl Env {
         }
     }
 
-    /// Reads variables through `lookup`. An empty variable counts as not set, except for `WEAVE_STATUS_ADDR` and
-    /// `ORIG_DOCKER_HOST`.
+    /// Reads variables through `lookup`. An empty variable counts as not set, except for
+    /// `WEAVE_STATUS_ADDR` and `ORIG_DOCKER_HOST`.
     #[must_use]
     pub fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Self {
         let set = |name: &str| lookup(name).filter(|v| !v.is_empty());
@@ -219,9 +223,10 @@ impl Env {
         }
     }
 
-    /// Adopts the control address and the bridge of the running daemon, unless variables name others.
+    /// Adopts the control address and the bridge of the running daemon, unless variables name
+    /// others.
     pub fn follow_daemon(&mut self) {
-        let Some(launched) = Launched::read(&self.paths.run_dir) else {
+        let Some(launched) = LaunchedOptions::read(&self.paths.run_dir) else {
             return;
         };
 
@@ -254,8 +259,8 @@ impl Env {
     }
 
     /// Creates a client for the daemon.
-    pub fn client(&self) -> Client {
-        let mut client = Client::new(&self.http_addr, &self.paths.run_dir);
+    pub fn client(&self) -> DaemonClient {
+        let mut client = DaemonClient::new(&self.http_addr, &self.paths.run_dir);
         client.follows_daemon = !self.http_addr_is_custom;
         client
     }
@@ -271,7 +276,8 @@ pub async fn proxy_addresses(env: &Env) -> Result<Option<Vec<String>>, Failure> 
     Ok(text.map(|text| text.lines().map(|line| reachable(line, docker)).collect()))
 }
 
-/// Replaces the wildcard address by `PROXY_HOST`, or else by the host at which clients reach Docker.
+/// Replaces the wildcard address by `PROXY_HOST`, or else by the host at which clients reach
+/// Docker.
 fn reachable(address: &str, docker: &DockerEnv) -> String {
     address.replace("0.0.0.0", &docker.proxy_host())
 }

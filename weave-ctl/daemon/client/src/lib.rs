@@ -1,4 +1,5 @@
-//! What every command needs to reach the daemon: the environment, the HTTP client, and errors with exit statuses.
+//! What every command needs to reach the daemon: the environment, the HTTP client, and errors with
+//! exit statuses.
 //!
 //! This crate only reads the state of the host. It never starts or stops the daemon.
 

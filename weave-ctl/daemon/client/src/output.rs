@@ -11,14 +11,14 @@ const COLOURS: &[&str] = &["\x1b[31m", "\x1b[33m", "\x1b[0m"];
 static IS_READ_BY_PERSON: AtomicBool = AtomicBool::new(false);
 static IS_OWN_COMMAND: AtomicBool = AtomicBool::new(false);
 
-/// Words all further messages for a person if standard error is a terminal. Unit tests don't call this, so their results
-/// don't depend on where they run.
+/// Words all further messages for a person if standard error is a terminal. Unit tests don't call
+/// this, so their results don't depend on where they run.
 pub fn detect_terminal() {
     IS_READ_BY_PERSON.store(io::stderr().is_terminal(), Ordering::Relaxed);
 }
 
-/// Chooses between two wordings of a message on standard error: that of Weave Net, which scripts may look for, and one
-/// for a person at a terminal.
+/// Chooses between two wordings of a message on standard error: that of Weave Net, which scripts
+/// may look for, and one for a person at a terminal.
 pub fn wording<T>(for_scripts: T, for_people: T) -> T {
     if IS_READ_BY_PERSON.load(Ordering::Relaxed) {
         for_people
@@ -27,12 +27,14 @@ pub fn wording<T>(for_scripts: T, for_people: T) -> T {
     }
 }
 
-/// Records that Weave Net doesn't have the running command, so that none of its scripts reads the messages.
+/// Records that Weave Net doesn't have the running command, so that none of its scripts reads the
+/// messages.
 pub fn mark_own_command() {
     IS_OWN_COMMAND.store(true, Ordering::Relaxed);
 }
 
-/// Like [`wording`], for an error that Weave Net's commands share with ours. Ours never use Weave Net's text.
+/// Like [`wording`], for an error that Weave Net's commands share with ours. Ours never use Weave
+/// Net's text.
 pub fn shared_wording<T>(of_weave_net: T, ours: T) -> T {
     if IS_OWN_COMMAND.load(Ordering::Relaxed) {
         ours
@@ -41,8 +43,9 @@ pub fn shared_wording<T>(of_weave_net: T, ours: T) -> T {
     }
 }
 
-/// Returns text in which nothing can move the cursor, reorder a line or hide a part of it. Containers, projects and peers choose
-/// some of what is printed. Escapes use the notation of JSON, so JSON output keeps its meaning. Only the escape sequences in `colours` are left alone.
+/// Returns text in which nothing can move the cursor, reorder a line or hide a part of it.
+/// Containers, projects and peers choose some of what is printed. Escapes use the notation of JSON,
+/// so JSON output keeps its meaning. Only the escape sequences in `colours` are left alone.
 fn escaped(text: &str, colours: &[&str]) -> String {
     let mut safe = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {

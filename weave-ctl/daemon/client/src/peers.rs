@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use weave_api_types::{PeerConnection, Report, Router};
 
-use crate::client::Client;
+use crate::client::DaemonClient;
 use crate::note;
 
 /// Time limit for resolving the name of a target.
@@ -16,17 +16,19 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time that a command waits until names are resolved, and the interval of checks.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum time until the mesh notices that a host is dead, with a margin. The TCP timeout of 10 s begins again if a
-/// message is sent just before its end, and the other peers then have to report the loss.
+/// Maximum time until the mesh notices that a host is dead, with a margin. The TCP timeout of 10 s
+/// begins again if a message is sent just before its end, and the other peers then have to report
+/// the loss.
 const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(38);
 /// Time limit for a live peer to accept a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of a peer's addresses that `rmpeer` probes.
 const MAX_ADDRESSES: usize = 8;
 
-/// Warns about names of peers that cannot be resolved: of the given peers, or of all targets if none is given. Waits
-/// a moment for name servers; the daemon goes on trying. Returns whether all names were resolved.
-pub async fn warn_unresolved(client: &Client, peers: &[String]) -> bool {
+/// Warns about names of peers that cannot be resolved: of the given peers, or of all targets if
+/// none is given. Waits a moment for name servers; the daemon goes on trying. Returns whether all
+/// names were resolved.
+pub async fn warn_unresolved(client: &DaemonClient, peers: &[String]) -> bool {
     let until = Instant::now() + TIMEOUT;
     loop {
         let Ok(reply) = client.request_report().await else {
@@ -57,9 +59,9 @@ pub async fn warn_unresolved(client: &Client, peers: &[String]) -> bool {
     }
 }
 
-/// Waits until the mesh has detected that a host is down, which takes some seconds. Returns at once if the peer is
-/// unknown or alive.
-pub async fn wait_until_peer_is_down(client: &Client, peer: &str) {
+/// Waits until the mesh has detected that a host is down, which takes some seconds. Returns at once
+/// if the peer is unknown or alive.
+pub async fn wait_until_peer_is_down(client: &DaemonClient, peer: &str) {
     let until = Instant::now() + FAILURE_DETECTION_TIME;
     let mut printed = !std::io::stderr().is_terminal();
     while Instant::now() < until {
@@ -88,8 +90,8 @@ pub async fn wait_until_peer_is_down(client: &Client, peer: &str) {
     }
 }
 
-/// Addresses at which a peer listens, from its connections in the reports of other peers; `None` if the peer is
-/// unknown.
+/// Addresses at which a peer listens, from its connections in the reports of other peers; `None` if
+/// the peer is unknown.
 fn addresses(router: &Router, peer: &str) -> Option<BTreeSet<SocketAddr>> {
     let is_match = |name: &str, nickname: &str| name == peer || nickname == peer;
     router
@@ -112,15 +114,15 @@ fn addresses(router: &Router, peer: &str) -> Option<BTreeSet<SocketAddr>> {
 fn listen_address(link: &PeerConnection, own_port: u16) -> Option<SocketAddr> {
     let mut address: SocketAddr = link.address.parse().ok()?;
     if !link.outbound {
-        // The peer dialled, so the connection has a temporary port. The peer is assumed to listen at the same port
-        // as this host.
+        // The peer dialled, so the connection has a temporary port. The peer is assumed to listen
+        // at the same port as this host.
         address.set_port(own_port);
     }
     Some(address)
 }
 
-/// Resolves the targets that are given by name, so that failed connection attempts can be matched with their targets.
-/// Empty if no attempt has failed.
+/// Resolves the targets that are given by name, so that failed connection attempts can be matched
+/// with their targets. Empty if no attempt has failed.
 pub async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
     let mut resolved = BTreeMap::new();
     let routers = report.map(|report| &report.router);

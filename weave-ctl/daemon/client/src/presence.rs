@@ -28,8 +28,9 @@ pub fn has_data(paths: &Paths) -> bool {
         .any(|file| !is_standby_file(file))
 }
 
-/// Files of weave in a directory: data, log, lock and sockets all have names that begin with `weave`. The saved options and
-/// password are left out, because a Kubernetes node that discards its data must keep them.
+/// Files of weave in a directory: data, log, lock and sockets all have names that begin with
+/// `weave`. The saved options and password are left out, because a Kubernetes node that discards
+/// its data must keep them.
 pub fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
     std::fs::read_dir(dir)
         .into_iter()
@@ -60,5 +61,5 @@ pub fn is_standby_file(path: &Path) -> bool {
 
 /// Returns whether a daemon holds the lock, although it may not answer yet.
 pub fn is_running(run_dir: &Path) -> bool {
-    weave_linux::process::lock::Lock::holder(run_dir).is_some()
+    weave_linux::process::lock::DaemonLock::holder(run_dir).is_some()
 }

@@ -1,8 +1,10 @@
-//! Output that a shell evaluates, or substitutes into a command line. Ordinary values stay as Weave Net prints them.
+//! Output that a shell evaluates, or substitutes into a command line. Ordinary values stay as Weave
+//! Net prints them.
 
 use crate::Failure;
 
-/// Returns whether no shell gives the character a meaning within a value. Brackets enclose IPv6 addresses.
+/// Returns whether no shell gives the character a meaning within a value. Brackets enclose IPv6
+/// addresses.
 fn is_plain(c: char) -> bool {
     c.is_alphanumeric() || "%+,-./:=@[]_".contains(c)
 }
@@ -14,8 +16,9 @@ pub fn quote(value: &str) -> String {
         return value.to_owned();
     }
 
-    // `eval $(weave env)` expands patterns before it sees quotes. With a backslash before each special character, no word
-    // is a pattern for the names of arbitrary files, as it would be between quotes.
+    // `eval $(weave env)` expands patterns before it sees quotes. With a backslash before each
+    // special character, no word is a pattern for the names of arbitrary files, as it would be
+    // between quotes.
     value
         .chars()
         .map(|c| match c {
@@ -26,7 +29,8 @@ pub fn quote(value: &str) -> String {
         .collect()
 }
 
-/// Quotes an argument of a command, which unlike the value of an assignment must not be empty, or a pattern.
+/// Quotes an argument of a command, which unlike the value of an assignment must not be empty, or a
+/// pattern.
 #[must_use]
 pub fn quote_argument(value: &str) -> String {
     if !value.is_empty() && value.chars().all(|c| is_plain(c) && c != '[') {

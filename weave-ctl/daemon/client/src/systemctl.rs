@@ -7,14 +7,15 @@ use std::{fs, io};
 /// Name of the daemon's unit.
 pub const SERVICE: &str = "weave.service";
 
-/// Returns whether this process can install the service. That is impossible outside systemd's mount namespace, and
-/// from within the service itself.
+/// Returns whether this process can install the service. That is impossible outside systemd's mount
+/// namespace, and from within the service itself.
 pub fn is_available() -> bool {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     is_init() && shares_namespace("mnt") && !groups.contains(SERVICE)
 }
 
-/// Returns whether systemd is the init process here, which is not the case in containers and other network namespaces.
+/// Returns whether systemd is the init process here, which is not the case in containers and other
+/// network namespaces.
 pub fn is_init() -> bool {
     Path::new("/run/systemd/system").is_dir() && shares_namespace("net") && shares_namespace("pid")
 }

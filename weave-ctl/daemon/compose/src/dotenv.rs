@@ -29,7 +29,8 @@ pub(crate) fn users_part(content: Vec<u8>) -> Vec<u8> {
     }
 }
 
-/// Returns the last value of a variable. The user's own lines take precedence over weave's, which is derived from them.
+/// Returns the last value of a variable. The user's own lines take precedence over weave's, which
+/// is derived from them.
 pub(crate) fn value(text: &str, name: &str) -> Option<String> {
     let line = text
         .lines()
@@ -48,16 +49,17 @@ fn is_assignment_to(line: &str, name: &str) -> bool {
 
 /// Source of the path of a file with variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum EnvFileOrigin {
     /// The user has named the file with `--env-file`.
     User,
     /// The project has come with the file as `.env`. Its author must not decide where weave writes.
     Project,
 }
 
-/// Refuses a project's symbolic link, unless it leads to an existing file beside it. Even a subdirectory is unsafe, because it could be `.git`.
-pub(crate) fn check_link(path: &Path, origin: Origin) -> io::Result<()> {
-    if origin == Origin::User || !path.is_symlink() {
+/// Refuses a project's symbolic link, unless it leads to an existing file beside it. Even a
+/// subdirectory is unsafe, because it could be `.git`.
+pub(crate) fn check_link(path: &Path, origin: EnvFileOrigin) -> io::Result<()> {
+    if origin == EnvFileOrigin::User || !path.is_symlink() {
         return Ok(());
     }
 
@@ -75,8 +77,13 @@ pub(crate) fn check_link(path: &Path, origin: Origin) -> io::Result<()> {
     ))
 }
 
-/// Makes weave's line the last one, with this value of `COMPOSE_FILE`, or removes it. Returns whether the file has changed.
-pub(crate) fn set_files(path: &Path, origin: Origin, list: Option<&str>) -> io::Result<bool> {
+/// Makes weave's line the last one, with this value of `COMPOSE_FILE`, or removes it. Returns
+/// whether the file has changed.
+pub(crate) fn set_files(
+    path: &Path,
+    origin: EnvFileOrigin,
+    list: Option<&str>,
+) -> io::Result<bool> {
     let old = match read_project_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         result => Some(result?),
@@ -100,7 +107,8 @@ pub(crate) fn set_files(path: &Path, origin: Origin, list: Option<&str>) -> io::
         return fs::remove_file(path).map(|()| true);
     }
 
-    // The file has secrets, and may be a link. Writing in place keeps its owner and mode, and it is never empty meanwhile.
+    // The file has secrets, and may be a link. Writing in place keeps its owner and mode, and it is
+    // never empty meanwhile.
     let file = fs::File::options()
         .write(true)
         .create(true)

@@ -82,7 +82,8 @@ async fn get<T: DeserializeOwned>(path: &str) -> Result<T, Failure> {
         .map_err(|error| unanswered(&error))
 }
 
-/// Returns false if Docker is stopped or uninstalled. An engine that hangs or refuses this user counts as listening.
+/// Returns false if Docker is stopped or uninstalled. An engine that hangs or refuses this user
+/// counts as listening.
 pub(crate) fn is_listening() -> bool {
     let host =
         std::env::var("DOCKER_HOST").unwrap_or_else(|_| "unix:///var/run/docker.sock".to_owned());
@@ -98,7 +99,8 @@ pub(crate) fn is_listening() -> bool {
     })
 }
 
-/// Fails if the user's `docker` command leads to an engine that weave doesn't serve, as a context can make it.
+/// Fails if the user's `docker` command leads to an engine that weave doesn't serve, as a context
+/// can make it.
 pub(crate) async fn check_is_served() -> Outcome {
     let mut command = Command::new("docker");
     command.args(["info", "--format", "{{.ID}} {{.SecurityOptions}}"]);
@@ -135,7 +137,8 @@ fn filter(project: &str) -> String {
     format!("filters={}", percent_encode(&filters.to_string(), b""))
 }
 
-/// Returns the engine's networks by their names. `allocators` are the names of weave's IPAM drivers.
+/// Returns the engine's networks by their names. `allocators` are the names of weave's IPAM
+/// drivers.
 pub(crate) async fn networks(
     allocators: &[&String],
 ) -> Result<BTreeMap<String, DockerNetwork>, Failure> {
@@ -211,7 +214,8 @@ pub(crate) async fn containers(project: &str) -> Result<Vec<ServiceContainer>, F
     let listed: Vec<Value> = get(&format!("/containers/json?all=true&{}", filter(project))).await?;
     let mut containers = Vec::new();
 
-    // Any container from an image that Compose has built inherits the project label. Only Compose's own containers have the one-off label.
+    // Any container from an image that Compose has built inherits the project label. Only Compose's
+    // own containers have the one-off label.
     for summary in listed
         .iter()
         .filter(|summary| summary["Labels"][ONE_OFF_LABEL] == "False")

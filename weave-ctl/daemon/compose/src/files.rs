@@ -1,6 +1,8 @@
-//! Finds the files of a project as Compose does, and makes Compose load this host's placement after them.
+//! Finds the files of a project as Compose does, and makes Compose load this host's placement after
+//! them.
 //!
-//! Compose cannot be asked for the files, and the project must be read without the result of an earlier run.
+//! Compose cannot be asked for the files, and the project must be read without the result of an
+//! earlier run.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,7 +15,7 @@ use weave_types::paths::absolute;
 
 use crate::saved::HOST_FILE;
 use crate::{
-    Failure, Outcome, Selection, cannot_change, checksum, dotenv, read_project_file, render,
+    Failure, Outcome, ProjectSelection, cannot_change, checksum, dotenv, read_project_file, render,
 };
 
 /// Names of the main file, in the order in which Compose prefers them.
@@ -25,11 +27,11 @@ const MAIN: [&str; 4] = [
 ];
 /// Variable with the files of a project.
 pub(crate) const LIST: &str = "COMPOSE_FILE";
-/// Start of the first line of weave's override file. A checksum of the other lines follows, which shows whether the user has
-/// edited them.
+/// Start of the first line of weave's override file. A checksum of the other lines follows, which
+/// shows whether the user has edited them.
 const MARKER: &str = "# Written by 'weave compose setup'. Checksum: ";
 
-impl Selection {
+impl ProjectSelection {
     /// Returns a setting of Compose, from the environment or from the files with variables.
     pub(crate) fn variable(&self, name: &str) -> Option<String> {
         let mut files = self.env_files.clone();
@@ -85,11 +87,11 @@ impl Selection {
     }
 
     /// Returns whether the user or the project has chosen [`Self::env_file`].
-    pub(crate) fn env_file_origin(&self) -> dotenv::Origin {
+    pub(crate) fn env_file_origin(&self) -> dotenv::EnvFileOrigin {
         if self.env_files.is_empty() {
-            dotenv::Origin::Project
+            dotenv::EnvFileOrigin::Project
         } else {
-            dotenv::Origin::User
+            dotenv::EnvFileOrigin::User
         }
     }
 
@@ -129,7 +131,8 @@ impl Selection {
         }
 
         let mut files = self.in_variable();
-        // An earlier run may have listed the user's override file. That file is optional, so drop it if it is gone.
+        // An earlier run may have listed the user's override file. That file is optional, so drop
+        // it if it is gone.
         files.retain(|file| !has_override_name(file) || !is_missing(file));
 
         files
@@ -138,18 +141,20 @@ impl Selection {
 
 /// Compose files of a project.
 #[derive(Debug)]
-pub(crate) struct Files {
+pub(crate) struct ComposeFiles {
     /// The user's files, the main one first.
     pub sources: Vec<PathBuf>,
-    pub loading: Loading,
+    pub loading: PlacementLoading,
 }
 
 /// Way in which Compose gets to this host's placement.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Loading {
-    /// Through weave's override file, which Compose finds by its name. It is missing, or unchanged since an earlier run.
+pub(crate) enum PlacementLoading {
+    /// Through weave's override file, which Compose finds by its name. It is missing, or unchanged
+    /// since an earlier run.
     Override(PathBuf),
-    /// Through `COMPOSE_FILE` in a file with variables, because the user has an override file, or names the files.
+    /// Through `COMPOSE_FILE` in a file with variables, because the user has an override file, or
+    /// names the files.
     EnvFile(EnvFileLine),
     /// Compose would ignore such a line, so the user has to name the file.
     ByUser,
@@ -159,13 +164,13 @@ pub(crate) enum Loading {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct EnvFileLine {
     path: PathBuf,
-    origin: dotenv::Origin,
+    origin: dotenv::EnvFileOrigin,
     /// The user's files in the format of `COMPOSE_FILE`, with a final separator.
     sources: String,
 }
 
-impl Files {
-    pub fn find(selection: &Selection) -> Result<Self, Failure> {
+impl ComposeFiles {
+    pub fn find(selection: &ProjectSelection) -> Result<Self, Failure> {
         let mut sources = selection.listed();
         sources.retain(|file| !file.ends_with(HOST_FILE) && !is_generated(file));
 
@@ -178,15 +183,15 @@ impl Files {
         } else {
             Self {
                 sources,
-                loading: Loading::ByUser,
+                loading: PlacementLoading::ByUser,
             }
         };
         files.check_unedited()?;
 
-        if files.loading == Loading::ByUser
+        if files.loading == PlacementLoading::ByUser
             && let Some(line) = files.env_file_line(selection)
         {
-            files.loading = Loading::EnvFile(line);
+            files.loading = PlacementLoading::EnvFile(line);
         }
 
         Ok(files)
@@ -195,11 +200,18 @@ impl Files {
     /// Compose loads one override file, which need not match the name of the main file.
     fn beside(main: PathBuf) -> Result<Self, Failure> {
         let (sources, loading) = match overrides_beside(&main).as_slice() {
-            [] => (vec![main.clone()], Loading::Override(override_of(&main))),
-            [file] if is_generated(file) => (vec![main], Loading::Override(file.clone())),
-            [file] => (vec![main, file.clone()], Loading::ByUser),
-            [first, second] if is_generated(first) => (vec![main, second.clone()], Loading::ByUser),
-            [first, second] if is_generated(second) => (vec![main, first.clone()], Loading::ByUser),
+            [] => (
+                vec![main.clone()],
+                PlacementLoading::Override(override_of(&main)),
+            ),
+            [file] if is_generated(file) => (vec![main], PlacementLoading::Override(file.clone())),
+            [file] => (vec![main, file.clone()], PlacementLoading::ByUser),
+            [first, second] if is_generated(first) => {
+                (vec![main, second.clone()], PlacementLoading::ByUser)
+            }
+            [first, second] if is_generated(second) => {
+                (vec![main, first.clone()], PlacementLoading::ByUser)
+            }
             [first, second, ..] => bail!(
                 "Compose loads only one of {} and {}. Remove one, or name the files with -f.",
                 first.display(),
@@ -210,7 +222,8 @@ impl Files {
         Ok(Self { sources, loading })
     }
 
-    /// Refuses an override file of weave that the user has edited. As a source, it would mix this host's placement into the project's definition.
+    /// Refuses an override file of weave that the user has edited. As a source, it would mix this
+    /// host's placement into the project's definition.
     fn check_unedited(&self) -> Outcome {
         for file in &self.sources {
             if read_project_file(file).is_ok_and(|text| text.contains(MARKER)) {
@@ -225,7 +238,7 @@ impl Files {
     }
 
     /// Returns whether Compose without `-f` means this project, or none.
-    pub fn is_default_project(&self, selection: &Selection) -> bool {
+    pub fn is_default_project(&self, selection: &ProjectSelection) -> bool {
         let Some(named) = selection.files.first() else {
             return true;
         };
@@ -237,8 +250,9 @@ impl Files {
         }
     }
 
-    /// Returns `None` if Compose would ignore the line, or if a file name has a character that the line cannot hold.
-    fn env_file_line(&self, selection: &Selection) -> Option<EnvFileLine> {
+    /// Returns `None` if Compose would ignore the line, or if a file name has a character that the
+    /// line cannot hold.
+    fn env_file_line(&self, selection: &ProjectSelection) -> Option<EnvFileLine> {
         if std::env::var_os(LIST).is_some() || !self.is_default_project(selection) {
             return None;
         }
@@ -261,17 +275,18 @@ impl Files {
     /// Fails if [`Self::refer_to_placement`] would refuse to write.
     pub fn check_writable(&self) -> Outcome {
         match &self.loading {
-            Loading::EnvFile(line) => {
+            PlacementLoading::EnvFile(line) => {
                 dotenv::check_link(&line.path, line.origin).map_err(cannot_change(&line.path))
             }
-            Loading::Override(_) | Loading::ByUser => Ok(()),
+            PlacementLoading::Override(_) | PlacementLoading::ByUser => Ok(()),
         }
     }
 
-    /// Makes Compose load this host's placement of a project. Returns the file that does so, whose text is the same on all hosts.
+    /// Makes Compose load this host's placement of a project. Returns the file that does so, whose
+    /// text is the same on all hosts.
     pub fn refer_to_placement(&self, project: &str) -> Result<Option<PathBuf>, Failure> {
         match (&self.loading, self.sources.first()) {
-            (Loading::Override(path), Some(main)) => {
+            (PlacementLoading::Override(path), Some(main)) => {
                 let body =
                     render::override_file(&main.file_name().unwrap_or_default().to_string_lossy());
                 replace(path, &format!("{MARKER}{}\n{body}", checksum(&body)))
@@ -279,7 +294,7 @@ impl Files {
 
                 Ok(Some(path.clone()))
             }
-            (Loading::EnvFile(line), _) => {
+            (PlacementLoading::EnvFile(line), _) => {
                 let list = format!("{}{ROOT_EXPRESSION}/{project}/{HOST_FILE}", line.sources);
                 dotenv::set_files(&line.path, line.origin, Some(&list))
                     .map_err(cannot_change(&line.path))?;
@@ -290,7 +305,8 @@ impl Files {
         }
     }
 
-    /// Returns whether the source of a bind mount comes to each host with the project: a file, or the project's whole tree.
+    /// Returns whether the source of a bind mount comes to each host with the project: a file, or
+    /// the project's whole tree.
     pub fn is_copied(&self, source: &Path) -> bool {
         let directory = self
             .sources
@@ -311,7 +327,8 @@ impl Files {
     }
 }
 
-/// Returns the path of a file from `root`, which has no symbolic links; an absolute one if the file is elsewhere.
+/// Returns the path of a file from `root`, which has no symbolic links; an absolute one if the file
+/// is elsewhere.
 pub(crate) fn relative_to(root: &Path, file: &Path) -> Option<PathBuf> {
     let directory = file.with_file_name(".").canonicalize().ok()?;
 
@@ -348,7 +365,7 @@ pub(crate) fn generated_overrides(sources: &[PathBuf]) -> Vec<PathBuf> {
 }
 
 /// Searches the project's directory, and those above it.
-fn find_main(selection: &Selection) -> Result<PathBuf, Failure> {
+fn find_main(selection: &ProjectSelection) -> Result<PathBuf, Failure> {
     let current = std::env::current_dir().map_err(Failure::error)?;
     let start = current.join(selection.directory.clone().unwrap_or_default());
     let start = start
@@ -392,7 +409,8 @@ fn has_override_name(file: &Path) -> bool {
         .any(|main| file.ends_with(override_of(Path::new(main))))
 }
 
-/// Returns whether nothing exists at a path. A dangling link counts as present, because it is the user's file too.
+/// Returns whether nothing exists at a path. A dangling link counts as present, because it is the
+/// user's file too.
 pub(crate) fn is_missing(file: &Path) -> bool {
     file.symlink_metadata().is_err()
 }

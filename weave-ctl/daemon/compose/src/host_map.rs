@@ -20,19 +20,20 @@ const KEY: &str = "x-weave";
 pub(crate) struct HostMap(pub BTreeMap<String, Services>);
 
 #[derive(Deserialize)]
-struct Document {
+struct HostMapDocument {
     #[serde(rename = "x-weave")]
-    extension: Option<Extension>,
+    extension: Option<WeaveExtension>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Extension {
+struct WeaveExtension {
     hosts: BTreeMap<String, Option<Services>>,
 }
 
 impl HostMap {
-    /// Reads the key from [`FILE_NAME`] beside the first Compose file, or else from the last Compose file that has it.
+    /// Reads the key from [`FILE_NAME`] beside the first Compose file, or else from the last
+    /// Compose file that has it.
     pub fn find(compose_files: &[PathBuf]) -> Result<Option<Self>, Failure> {
         let own_file = compose_files
             .first()
@@ -67,7 +68,7 @@ impl HostMap {
             return Ok(None);
         }
 
-        let document: Document = serde_saphyr::from_str(text).map_err(Failure::error)?;
+        let document: HostMapDocument = serde_saphyr::from_str(text).map_err(Failure::error)?;
         let Some(extension) = document.extension else {
             return Ok(None);
         };
@@ -115,7 +116,8 @@ impl HostMap {
     }
 }
 
-/// Refuses a name that a shell could take for more than one word, or a program for an option. Host names appear in the commands that weave suggests.
+/// Refuses a name that a shell could take for more than one word, or a program for an option. Host
+/// names appear in the commands that weave suggests.
 fn check_destination(host: &str) -> Outcome {
     let is_plain = host
         .chars()

@@ -1,11 +1,12 @@
 //! Runs a Compose project on several hosts (docs/reference/compose.md).
 //!
-//! [`setup`] prepares one host. It creates the project's networks as named networks, and writes a Compose file that keeps the
-//! services of other hosts from starting. That file lives outside the project. The project only gets a reference to it, which is
-//! the same on all hosts, so the directory can be copied and committed.
+//! [`setup`] prepares one host. It creates the project's networks as named networks, and writes a
+//! Compose file that keeps the services of other hosts from starting. That file lives outside the
+//! project. The project only gets a reference to it, which is the same on all hosts, so the
+//! directory can be copied and committed.
 //!
-//! [`deploy`] works on all hosts from one machine. It connects over SSH, copies the project, and has each host run [`setup`] and
-//! stock Compose.
+//! [`deploy`] works on all hosts from one machine. It connects over SSH, copies the project, and
+//! has each host run [`setup`] and stock Compose.
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -35,9 +36,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use weave_client::{Env, Failure, Outcome, shell};
 
-pub use self::placement::Choice;
+pub use self::placement::ServiceChoice;
 pub use self::project::Services;
-pub use self::setup::{Setup, SetupRequest, setup, undo};
+pub use self::setup::{SetupRequest, SetupSummary, setup, undo};
 
 /// Time limit for each question to the daemon, to Docker and to Compose.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +47,7 @@ const MAX_FILE_SIZE: u64 = 16 << 20;
 
 /// Options of Compose that select a project.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Selection {
+pub struct ProjectSelection {
     /// Values of `--file`.
     pub files: Vec<PathBuf>,
     /// Value of `--project-name`.
@@ -57,7 +58,7 @@ pub struct Selection {
     pub env_files: Vec<PathBuf>,
 }
 
-impl Selection {
+impl ProjectSelection {
     /// Returns the options that select the project, with `-f` for each of `files`.
     fn options(&self, files: &[PathBuf]) -> Vec<String> {
         let mut words = Vec::new();
@@ -97,7 +98,8 @@ fn checksum(text: &str) -> String {
     data_encoding::HEXLOWER.encode(&Sha256::digest(text.as_bytes())[..8])
 }
 
-/// Reads a text file that came with a project. Its author may have made it a link to a device or a pipe.
+/// Reads a text file that came with a project. Its author may have made it a link to a device or a
+/// pipe.
 fn read_project_file(path: &Path) -> io::Result<String> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_file() || metadata.len() > MAX_FILE_SIZE {

@@ -1,7 +1,8 @@
 //! Decides what happens to each network of a project. No I/O.
 //!
-//! `NetworkPlan` compares the project's networks with those of the cluster and of the Docker engine. It lists the networks to
-//! create, each a `PlannedNetwork`, the outdated ones to remove, and the warnings for the user.
+//! `NetworkPlan` compares the project's networks with those of the cluster and of the Docker
+//! engine. It lists the networks to create, each a `PlannedNetwork`, the outdated ones to remove,
+//! and the warnings for the user.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -18,9 +19,11 @@ use crate::{Failure, Outcome, checksum};
 
 /// Docker's driver for the networks on weave.
 const BRIDGE: &str = "bridge";
-/// Label of the networks that weave has created for a project, with a checksum of the project's settings for them.
+/// Label of the networks that weave has created for a project, with a checksum of the project's
+/// settings for them.
 pub(crate) const SETTINGS_LABEL: &str = "works.weave.compose-settings";
-/// Label of the same networks, with the project's name. Compose's own label for that would make `down` remove them.
+/// Label of the same networks, with the project's name. Compose's own label for that would make
+/// `down` remove them.
 pub(crate) const OWNER_LABEL: &str = "works.weave.compose-project";
 /// Label by which Compose recognises a project's network, with its key in the file.
 const KEY_LABEL: &str = "com.docker.compose.network";
@@ -31,7 +34,7 @@ const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_";
 
 /// What the plan depends on, besides the project.
 #[derive(Debug)]
-pub(crate) struct Host {
+pub(crate) struct HostNetworking {
     /// Name of weave's IPAM driver for bridges.
     pub driver: String,
     /// Names and subnets of the cluster's networks, including the default network.
@@ -73,7 +76,8 @@ pub(crate) struct PlannedNetwork {
     pub request: CreateNetwork,
     /// Whether a service of this host is on the network. Otherwise it isn't created here.
     pub is_used: bool,
-    /// The user's definition, without IPv6 subnets, and with the driver options that follow from the project.
+    /// The user's definition, without IPv6 subnets, and with the driver options that follow from
+    /// the project.
     definition: Network,
 }
 
@@ -94,8 +98,9 @@ impl NetworkPlan {
         self.planned.iter().filter(|network| network.is_used)
     }
 
-    /// Plans all networks, or fails with a reason for each that cannot be on weave and has a service that runs `here`.
-    pub fn new(project: &Project, here: &Services, host: &Host) -> Result<Self, Failure> {
+    /// Plans all networks, or fails with a reason for each that cannot be on weave and has a
+    /// service that runs `here`.
+    pub fn new(project: &Project, here: &Services, host: &HostNetworking) -> Result<Self, Failure> {
         let mut plan = Self::default();
         let mut refusals = Vec::new();
 
@@ -139,7 +144,7 @@ impl NetworkPlan {
     }
 
     /// Marks the networks that an earlier run has created, and that nothing needs any more.
-    fn add_unused(&mut self, project: &Project, host: &Host) {
+    fn add_unused(&mut self, project: &Project, host: &HostNetworking) {
         for (name, existing) in &host.docker_networks {
             let is_ours = existing.project == project.name && !existing.settings.is_empty();
             let is_needed = self
@@ -168,7 +173,7 @@ impl NetworkPlan {
         ));
     }
 
-    fn add_external(&mut self, name: &str, has_static_addresses: bool, host: &Host) {
+    fn add_external(&mut self, name: &str, has_static_addresses: bool, host: &HostNetworking) {
         let existing = host.docker_networks.get(name);
 
         match existing {
@@ -197,7 +202,13 @@ impl NetworkPlan {
         self.preparations.push(command);
     }
 
-    fn add(&mut self, project: &Project, key: &str, is_used: bool, host: &Host) -> Outcome {
+    fn add(
+        &mut self,
+        project: &Project,
+        key: &str,
+        is_used: bool,
+        host: &HostNetworking,
+    ) -> Outcome {
         let Some(network) = project.networks.get(key) else {
             return Ok(());
         };
@@ -261,7 +272,8 @@ impl NetworkPlan {
 }
 
 impl DockerNetwork {
-    /// Returns the options of `weave network create` that keep what projects rely on, each after a space.
+    /// Returns the options of `weave network create` that keep what projects rely on, each after a
+    /// space.
     fn options_for_replacement(&self, has_static_addresses: bool) -> String {
         let mut options = String::new();
 
@@ -290,7 +302,8 @@ impl PlannedNetwork {
         checksum(&json!(self.definition).to_string())
     }
 
-    /// Returns whether Docker's network with the same name has to be created anew. Fails if weave may not do that.
+    /// Returns whether Docker's network with the same name has to be created anew. Fails if weave
+    /// may not do that.
     fn replaces(&self, existing: &DockerNetwork, project: &str) -> Result<bool, Failure> {
         let is_own = existing.project == project;
 
@@ -318,13 +331,13 @@ impl PlannedNetwork {
 
     /// Returns the request that creates the network in Docker, with what the cluster has answered.
     ///
-    /// It has Compose's label with the key, but none with the hash of a definition. Compose then uses the network as it is, even if
-    /// it reads only the user's files.
+    /// It has Compose's label with the key, but none with the hash of a definition. Compose then
+    /// uses the network as it is, even if it reads only the user's files.
     pub fn docker_request(
         &self,
         project: &Project,
         created: &CreatedNetwork,
-        host: &Host,
+        host: &HostNetworking,
     ) -> Value {
         let given = self.definition.ipam.config.first().unwrap_or(&Value::Null);
         let mut subnets = vec![json!({
@@ -334,7 +347,8 @@ impl PlannedNetwork {
             "AuxiliaryAddresses": given["aux_addresses"],
         })];
 
-        // With IPv6, Docker passes a published port's IPv6 clients to the container's IPv6 address, where it may not listen.
+        // With IPv6, Docker passes a published port's IPv6 clients to the container's IPv6 address,
+        // where it may not listen.
         let ipv6 = created
             .ipv6_subnet
             .as_ref()
@@ -358,7 +372,8 @@ impl PlannedNetwork {
         })
     }
 
-    /// Returns the user's driver options together with weave's. The user may lower the MTU, and trust further interfaces.
+    /// Returns the user's driver options together with weave's. The user may lower the MTU, and
+    /// trust further interfaces.
     fn driver_options(&self, created: &CreatedNetwork) -> Map<String, Value> {
         let given = &self.definition.driver_opts;
 
@@ -424,8 +439,9 @@ fn bridge_flag(network: &Network, name: &str) -> Option<bool> {
     weave_types::boolean(value)
 }
 
-/// Replaces the gateway mode `isolated`. That mode leaves the bridge of an internal network without the address by which weave
-/// finds it, and weave keeps the containers of such a network from their host anyway.
+/// Replaces the gateway mode `isolated`. That mode leaves the bridge of an internal network without
+/// the address by which weave finds it, and weave keeps the containers of such a network from their
+/// host anyway.
 fn drop_isolated_mode(network: &mut Network) {
     for (name, value) in &mut network.driver_opts {
         if network.internal && name.starts_with(GATEWAY_MODE) && value == "isolated" {
@@ -441,8 +457,13 @@ fn is_ipv6(entry: &Value) -> bool {
         .is_some_and(|subnet| subnet.contains(':'))
 }
 
-/// Checks the IPv4 entries of `ipam.config`, so that a conflict shows before any network is created. Returns their subnet.
-fn check_subnets(name: &str, entries: &[Value], host: &Host) -> Result<Option<Cidr>, Failure> {
+/// Checks the IPv4 entries of `ipam.config`, so that a conflict shows before any network is
+/// created. Returns their subnet.
+fn check_subnets(
+    name: &str,
+    entries: &[Value],
+    host: &HostNetworking,
+) -> Result<Option<Cidr>, Failure> {
     let mut subnets = entries
         .iter()
         .filter_map(|entry| entry["subnet"].as_str()?.parse::<Cidr>().ok());

@@ -1,7 +1,8 @@
 //! Decides which services of a project may run on this host. No I/O.
 //!
-//! `Placement` divides the services into this host's and the others. Its checks refuse a choice that would separate services
-//! which must share a host, or that would separate a service from its data.
+//! `Placement` divides the services into this host's and the others. Its checks refuse a choice
+//! that would separate services which must share a host, or that would separate a service from its
+//! data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -10,20 +11,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::host_map::HostMap;
 use crate::project::{Project, Services, join, quoted};
-use crate::sharing::{self, Tie};
+use crate::sharing::{self, ServiceTie};
 use crate::{Failure, Outcome};
 
 /// Services that the user wants on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Choice {
+pub enum ServiceChoice {
     /// All, also those that run on other hosts.
     All,
     /// These, which may be none.
     Only(Services),
 }
 
-impl Choice {
+impl ServiceChoice {
     /// Leaves out the services that a project no longer has.
     pub(crate) fn within(self, project: &Project) -> Self {
         match self {
@@ -35,7 +36,7 @@ impl Choice {
 
 /// Hosts on which the services of a project run at present.
 #[derive(Debug, Default)]
-pub(crate) struct Running {
+pub(crate) struct RunningServices {
     pub here: Services,
     /// Other hosts, by service.
     pub elsewhere: BTreeMap<String, BTreeSet<String>>,
@@ -43,21 +44,22 @@ pub(crate) struct Running {
 
 /// Where the services of a project are, and have been.
 #[derive(Debug, Default)]
-pub(crate) struct History {
-    pub running: Running,
+pub(crate) struct PlacementHistory {
+    pub running: RunningServices,
     /// Services that the previous setup has placed on this host.
     pub placed_here: Services,
     /// Services that an earlier setup has seen on other hosts.
     pub placed_elsewhere: Services,
     /// Services that `x-weave.hosts` lists for other hosts.
     pub listed_elsewhere: Services,
-    /// Further services whose containers or data are on this host: from before the first setup, or under another name.
+    /// Further services whose containers or data are on this host: from before the first setup, or
+    /// under another name.
     pub traces_here: Services,
     /// All services at the previous setup; `None` if this is the first.
     pub known: Option<Services>,
 }
 
-impl History {
+impl PlacementHistory {
     /// Returns the services that run, have run or are to run on another host.
     pub fn elsewhere(&self) -> Services {
         let running = self.running.elsewhere.keys();
@@ -87,14 +89,15 @@ pub(crate) struct Placement {
     pub stateful: Services,
     /// Names or paths of the volumes with that data, by service.
     pub volumes: BTreeMap<String, BTreeSet<String>>,
-    ties: Vec<Tie>,
+    ties: Vec<ServiceTie>,
 }
 
 impl Placement {
-    /// Applies a choice. `profiles` is the value of `COMPOSE_PROFILES`; for `is_copied`, see [`sharing::ties`].
+    /// Applies a choice. `profiles` is the value of `COMPOSE_PROFILES`; for `is_copied`, see
+    /// [`sharing::ties`].
     pub fn new(
         project: &Project,
-        choice: Option<&Choice>,
+        choice: Option<&ServiceChoice>,
         profiles: &str,
         is_copied: impl Fn(&Path) -> bool,
     ) -> Result<Self, Failure> {
@@ -118,8 +121,8 @@ impl Placement {
         }
 
         let (here, excluded) = match choice {
-            Some(Choice::Only(names)) => (names.clone(), &all - names),
-            Some(Choice::All) | None => (active.clone(), Services::new()),
+            Some(ServiceChoice::Only(names)) => (names.clone(), &all - names),
+            Some(ServiceChoice::All) | None => (active.clone(), Services::new()),
         };
         if let Some(unknown) = here.difference(&all).next() {
             bail!(
@@ -145,7 +148,8 @@ impl Placement {
         })
     }
 
-    /// Makes the paths in [`Self::volumes`] relative to the project's directory, because a deployment first checks the project in a temporary one.
+    /// Makes the paths in [`Self::volumes`] relative to the project's directory, because a
+    /// deployment first checks the project in a temporary one.
     pub fn shorten_paths(&mut self, directory: &Path) {
         let prefix = format!("{}/", directory.display());
 
@@ -168,7 +172,8 @@ impl Placement {
         local.flatten().cloned().collect()
     }
 
-    /// Returns the services of other hosts that write to one of these volumes. A renamed service is recognised this way.
+    /// Returns the services of other hosts that write to one of these volumes. A renamed service is
+    /// recognised this way.
     pub fn excluded_users_of(&self, volumes: &BTreeSet<String>) -> Services {
         let abandoned = volumes - &self.local_volumes();
 
@@ -204,7 +209,7 @@ impl Placement {
     }
 
     /// Warns of the services that are new, or leave this host, and that run on no other.
-    pub fn warn_of_unplaced(&mut self, history: &History) {
+    pub fn warn_of_unplaced(&mut self, history: &PlacementHistory) {
         let Some(known) = &history.known else {
             return;
         };
@@ -220,8 +225,8 @@ impl Placement {
         }
     }
 
-    /// Refuses a choice that separates tied services. `command` is the user's, without the services; `None` if `x-weave.hosts`
-    /// has made the choice.
+    /// Refuses a choice that separates tied services. `command` is the user's, without the
+    /// services; `None` if `x-weave.hosts` has made the choice.
     pub fn check_ties(&self, command: Option<&String>) -> Outcome {
         let Some(tie) = self
             .ties
@@ -251,8 +256,14 @@ impl Placement {
         bail!("{text}");
     }
 
-    /// Refuses to part a service from its data, or to give it a second set, unless it is among the `accepted` ones.
-    pub fn check_volumes(&self, history: &History, accepted: &Services, command: &str) -> Outcome {
+    /// Refuses to part a service from its data, or to give it a second set, unless it is among the
+    /// `accepted` ones.
+    pub fn check_volumes(
+        &self,
+        history: &PlacementHistory,
+        accepted: &Services,
+        command: &str,
+    ) -> Outcome {
         let guarded = &self.stateful - accepted;
         let settled = &history.placed_here | &history.running.here;
 
@@ -289,8 +300,14 @@ impl Placement {
         );
     }
 
-    /// Returns the error for a user who has never chosen services, although those in `doubled` have volumes on other hosts.
-    fn ask_for_choice(&self, doubled: &Services, running: &Running, command: &str) -> Failure {
+    /// Returns the error for a user who has never chosen services, although those in `doubled` have
+    /// volumes on other hosts.
+    fn ask_for_choice(
+        &self,
+        doubled: &Services,
+        running: &RunningServices,
+        command: &str,
+    ) -> Failure {
         let mut places = Vec::new();
         for name in doubled {
             places.push(match running.elsewhere.get(name) {

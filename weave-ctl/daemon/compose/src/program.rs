@@ -7,7 +7,7 @@ use tokio::process::Command;
 use crate::files::LIST;
 use crate::project::Project;
 use crate::setup::draft;
-use crate::{Failure, Selection, TIMEOUT, render};
+use crate::{Failure, ProjectSelection, TIMEOUT, render};
 
 /// Options of `config` that select the services of all profiles.
 pub(crate) const ALL_PROFILES: [&str; 2] = ["--profile", "*"];
@@ -19,11 +19,11 @@ const PROGRAMS: [(&str, Option<&str>); 2] = [("docker", Some("compose")), ("dock
 pub(crate) struct Compose {
     program: &'static str,
     subcommand: Option<&'static str>,
-    pub selection: Selection,
+    pub selection: ProjectSelection,
 }
 
 impl Compose {
-    pub async fn find(selection: &Selection) -> Result<Self, Failure> {
+    pub async fn find(selection: &ProjectSelection) -> Result<Self, Failure> {
         for (program, subcommand) in PROGRAMS {
             let mut command = Command::new(program);
             command.args(subcommand).args(["version", "--short"]);
@@ -59,7 +59,8 @@ impl Compose {
         words
     }
 
-    /// Returns a command that runs Compose for these files; with none, for those that Compose finds by itself.
+    /// Returns a command that runs Compose for these files; with none, for those that Compose finds
+    /// by itself.
     pub fn command(&self, files: &[PathBuf]) -> Command {
         let mut command = Command::new(self.program);
 
@@ -74,7 +75,8 @@ impl Compose {
             command.env(LIST, self.selection.join(files));
         }
 
-        // Projects use ${PWD} for their own directory, and the agent of a deployment changes that without a shell.
+        // Projects use ${PWD} for their own directory, and the agent of a deployment changes that
+        // without a shell.
         if let Ok(current) = std::env::current_dir() {
             let inherited =
                 std::env::var_os("PWD").and_then(|path| Path::new(&path).canonicalize().ok());
@@ -111,7 +113,8 @@ impl Compose {
         Project::parse(&self.config(files, &options, &[]).await?)
     }
 
-    /// Reads a project whose services cannot all run at once: some lack their `env_file`, or have the same `container_name`.
+    /// Reads a project whose services cannot all run at once: some lack their `env_file`, or have
+    /// the same `container_name`.
     async fn config_of_unused(&self, files: &[PathBuf]) -> Result<String, Failure> {
         let names = self
             .config(files, &ALL_PROFILES, &["--no-consistency", "--services"])
@@ -147,7 +150,8 @@ pub(crate) async fn output(mut command: Command) -> Result<String, Failure> {
     let output = output.map_err(|error| failure!("Cannot run Compose: {error}"))?;
 
     if !output.status.success() {
-        // With `${NAME:?TEXT}` the project writes a part of Compose's message, so each line is marked as a quotation.
+        // With `${NAME:?TEXT}` the project writes a part of Compose's message, so each line is
+        // marked as a quotation.
         let message = String::from_utf8_lossy(&output.stderr);
         bail!(
             "Compose cannot read the project:\n> {}",

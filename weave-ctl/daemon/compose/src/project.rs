@@ -1,7 +1,7 @@
 //! A project as `docker compose config` prints it. No I/O.
 //!
-//! `Project` has only the parts of the services, networks and volumes that weave needs. Its methods answer questions that span
-//! services, such as which ones share a network.
+//! `Project` has only the parts of the services, networks and volumes that weave needs. Its methods
+//! answer questions that span services, such as which ones share a network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -116,7 +116,8 @@ impl Service {
             .any(|network| !network.ipv4_address.is_empty())
     }
 
-    /// Returns whether the user has declared that the service needs none of the data in its volumes.
+    /// Returns whether the user has declared that the service needs none of the data in its
+    /// volumes.
     pub fn ignores_volumes(&self) -> bool {
         self.labels
             .get("weave.volumes")
@@ -260,7 +261,8 @@ impl Project {
         self.services.keys().cloned().collect()
     }
 
-    /// Returns the other services that share a network with this one, apart from those that it depends on.
+    /// Returns the other services that share a network with this one, apart from those that it
+    /// depends on.
     pub fn possible_clients_of(&self, name: &str) -> Services {
         let mut clients = Services::new();
         let Some(server) = self.services.get(name) else {
@@ -349,7 +351,8 @@ impl Project {
             .collect()
     }
 
-    /// Returns the mounts of a service whose data stay on one host, each after its volume's name or its path.
+    /// Returns the mounts of a service whose data stay on one host, each after its volume's name or
+    /// its path.
     pub fn local_mounts<'a>(&self, service: &'a Service) -> Vec<(&'a str, &'a Mount)> {
         if service.ignores_volumes() {
             return Vec::new();
@@ -369,8 +372,8 @@ impl Project {
     }
 }
 
-/// Returns a name that the project has chosen, for a message. Unless it is a single word, it is quoted and shortened, so that it
-/// cannot pass for weave's own advice.
+/// Returns a name that the project has chosen, for a message. Unless it is a single word, it is
+/// quoted and shortened, so that it cannot pass for weave's own advice.
 pub(crate) fn quoted(name: &str) -> String {
     const MAX_CHARACTERS: usize = 80;
 

@@ -1,4 +1,5 @@
-//! Text of the Compose files that weave writes. Values are written as JSON, which is also YAML. No I/O.
+//! Text of the Compose files that weave writes. Values are written as JSON, which is also YAML. No
+//! I/O.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use crate::networks::PlannedNetwork;
 use crate::project::{Project, Service, Services};
 use crate::saved::{EMPTY_FILE, HOST_FILE};
 
-/// Keys for which Compose needs a container, a volume or a file on this host, even if the service has no replicas.
+/// Keys for which Compose needs a container, a volume or a file on this host, even if the service
+/// has no replicas.
 const LOCAL_KEYS: [&str; 7] = [
     "volumes",
     "volumes_from",
@@ -20,15 +22,17 @@ const LOCAL_KEYS: [&str; 7] = [
     "secrets",
     "configs",
 ];
-/// Keys that a service with a profile loses, because `up` would otherwise ignore its containers. The others may be valid only
-/// with that profile.
+/// Keys that a service with a profile loses, because `up` would otherwise ignore its containers.
+/// The others may be valid only with that profile.
 const PROFILE_KEYS: [&str; 4] = ["profiles", "depends_on", "links", "container_name"];
 
-/// Returns the override file for a project whose main file has this name. It depends neither on the host nor on the services.
+/// Returns the override file for a project whose main file has this name. It depends neither on the
+/// host nor on the services.
 ///
-/// An override file cannot load another one, and what `extends` loads can't remove the user's keys. So it discards all that Compose
-/// has read so far, and includes the main file again, followed by this host's. The list begins with an empty file, because older
-/// versions of Compose, such as 2.27, take the main file in that place for a cycle.
+/// An override file cannot load another one, and what `extends` loads can't remove the user's keys.
+/// So it discards all that Compose has read so far, and includes the main file again, followed by
+/// this host's. The list begins with an empty file, because older versions of Compose, such as
+/// 2.27, take the main file in that place for a cycle.
 pub(crate) fn override_file(main: &str) -> String {
     format!(
         r#"# Loads this host's placement. The file is the same on all hosts, so you can copy and commit it.
@@ -64,7 +68,8 @@ pub(crate) fn host_file(
     services.render() + &networks_section(project, networks)
 }
 
-/// Declares the networks external. Compose then never replaces them, not even for a command with `-f` that lacks this file.
+/// Declares the networks external. Compose then never replaces them, not even for a command with
+/// `-f` that lacks this file.
 fn networks_section(project: &Project, networks: &[PlannedNetwork]) -> String {
     if networks.is_empty() {
         return "networks: {}\n".to_owned();
@@ -100,7 +105,8 @@ struct ServicesSection<'a> {
 impl ServicesSection<'_> {
     /// Returns the section; empty if no service changes.
     ///
-    /// Most services of this host stay as they are. A command with `-f` then has no reason to recreate their containers.
+    /// Most services of this host stay as they are. A command with `-f` then has no reason to
+    /// recreate their containers.
     fn render(&self) -> String {
         let mut text = String::new();
 
@@ -126,10 +132,11 @@ impl ServicesSection<'_> {
         text
     }
 
-    /// Returns the lines that keep a service off this host. Unlike a profile, zero replicas satisfy `depends_on`, and make
-    /// `up` remove the containers of a service that has moved.
+    /// Returns the lines that keep a service off this host. Unlike a profile, zero replicas satisfy
+    /// `depends_on`, and make `up` remove the containers of a service that has moved.
     fn exclusion(&self, name: &str, service: &Service) -> Vec<String> {
-        // `run` and `--scale` overrule the replicas. They then fail, with this text as the name of a missing program.
+        // `run` and `--scale` overrule the replicas. They then fail, with this text as the name of
+        // a missing program.
         let refusal = format!("{name} does not run on this host; see 'weave compose setup --help'");
         let mut lines = vec![format!("entrypoint: {}", json!([refusal]))];
         if service.scale.is_some() {
@@ -149,7 +156,8 @@ impl ServicesSection<'_> {
         lines
     }
 
-    /// Returns the lines that keep Compose from pulling or building an image, unless this host needs it.
+    /// Returns the lines that keep Compose from pulling or building an image, unless this host
+    /// needs it.
     fn without_image(&self, name: &str, service: &Service) -> Vec<String> {
         let mut lines = vec!["pull_policy: never".to_owned()];
         if service.build.is_none() {
@@ -159,7 +167,8 @@ impl ServicesSection<'_> {
             return Vec::new();
         }
 
-        // Every service must name an image, and `up --pull always` fails unless a registry has it. So borrow an image that is pulled anyway, preferably one that this host needs.
+        // Every service must name an image, and `up --pull always` fails unless a registry has it.
+        // So borrow an image that is pulled anyway, preferably one that this host needs.
         let nearest = self
             .project
             .services
@@ -217,8 +226,8 @@ impl ServicesSection<'_> {
     }
 }
 
-/// Returns the line that repeats `links` as `external_links`. Compose tells Docker of the former only for containers on this
-/// host, and of the latter always.
+/// Returns the line that repeats `links` as `external_links`. Compose tells Docker of the former
+/// only for containers on this host, and of the latter always.
 fn links(service: &Service) -> Option<String> {
     let mut links: BTreeSet<_> = service.links.iter().cloned().collect();
     let targets = service

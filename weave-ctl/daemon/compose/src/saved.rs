@@ -1,4 +1,5 @@
-//! What a host remembers about a project, in a directory outside the project (see [`weave_docker::placement`]).
+//! What a host remembers about a project, in a directory outside the project (see
+//! [`weave_docker::placement`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
@@ -12,13 +13,15 @@ use serde::{Deserialize, Serialize};
 use weave_docker::placement::{self, SavedPlacement};
 use weave_types::file::{read_json_if_present, replace_durably};
 
-use crate::placement::Choice;
+use crate::placement::ServiceChoice;
 use crate::project::{Services, quoted};
 use crate::{Failure, Outcome, cannot_change};
 
-/// Name of this host's Compose file for a project. On a host that lacks it, the name is all that Compose's error tells the user.
+/// Name of this host's Compose file for a project. On a host that lacks it, the name is all that
+/// Compose's error tells the user.
 pub(crate) const HOST_FILE: &str = "written-by-weave-compose-setup.yaml";
-/// Name of a Compose file without content; [`crate::render::override_file`] explains it. On a host without a setup, this is the first file that Compose reports as missing.
+/// Name of a Compose file without content; [`crate::render::override_file`] explains it. On a host
+/// without a setup, this is the first file that Compose reports as missing.
 pub(crate) const EMPTY_FILE: &str = "written-by-weave-compose-setup.empty.yaml";
 /// Members of Docker's group may manage all projects, as they may with Compose alone.
 const GROUP: &str = "docker";
@@ -33,7 +36,7 @@ pub(crate) struct SavedProject {
     /// The part that the daemon reads.
     #[serde(flatten)]
     pub placement: SavedPlacement,
-    pub choice: Option<Choice>,
+    pub choice: Option<ServiceChoice>,
     /// This host's line in `x-weave.hosts`.
     pub host: Option<String>,
     /// Services that run on this host.
@@ -56,7 +59,8 @@ impl SavedProject {
         read_record(project, placement::FILE_NAME)
     }
 
-    /// Returns the projects that were set up in a directory, by their names. A damaged record names no directory.
+    /// Returns the projects that were set up in a directory, by their names. A damaged record names
+    /// no directory.
     pub fn all_in(directory: &Path) -> BTreeMap<String, Self> {
         let mut all = BTreeMap::new();
 

@@ -1,6 +1,7 @@
 //! `weave compose setup` and `undo`.
 //!
-//! An [`Inspection`] reads the project and the host, and makes all decisions. Only its last two methods change anything.
+//! An [`ProjectInspection`] reads the project and the host, and makes all decisions. Only its last
+//! two methods change anything.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,20 +18,23 @@ use weave_docker::placement::SavedPlacement;
 use weave_types::hostname::strip_domain;
 use weave_types::network;
 
-use crate::files::{self, Files, Loading};
+use crate::files::{self, ComposeFiles, PlacementLoading};
 use crate::host_map::HostMap;
-use crate::networks::{Host, NetworkPlan, PlannedNetwork};
-use crate::placement::{Choice, History, Placement, Running};
+use crate::networks::{HostNetworking, NetworkPlan, PlannedNetwork};
+use crate::placement::{Placement, PlacementHistory, RunningServices, ServiceChoice};
 use crate::program::Compose;
 use crate::project::{Project, Services, join, quoted};
 use crate::saved::{self, HOST_FILE, SavedProject};
-use crate::{Env, Failure, Outcome, Selection, TIMEOUT, cannot_change, dotenv, engine, render};
+use crate::{
+    Env, Failure, Outcome, ProjectSelection, TIMEOUT, cannot_change, dotenv, engine, render,
+};
 
 /// What the user asks of [`setup`].
 #[derive(Clone, Debug, Default)]
 pub struct SetupRequest {
-    /// Services from the command line. Without any, `x-weave.hosts` decides, or else the previous choice.
-    pub choice: Option<Choice>,
+    /// Services from the command line. Without any, `x-weave.hosts` decides, or else the previous
+    /// choice.
+    pub choice: Option<ServiceChoice>,
     /// This host's line in `x-weave.hosts`, if its name doesn't tell.
     pub host: Option<String>,
     /// Services that may move or get a replica, although their volumes don't follow.
@@ -39,10 +43,12 @@ pub struct SetupRequest {
 
 /// Result of [`setup`].
 #[derive(Debug, Default)]
-pub struct Setup {
-    /// File of the project that makes Compose load this host's placement; `None` if the user has to name that.
+pub struct SetupSummary {
+    /// File of the project that makes Compose load this host's placement; `None` if the user has to
+    /// name that.
     pub file: Option<PathBuf>,
-    /// Whether `file` is a file with variables, which Compose reads only in the project's directory.
+    /// Whether `file` is a file with variables, which Compose reads only in the project's
+    /// directory.
     pub is_env_file: bool,
     /// Names of the project's networks on weave.
     pub networks: Vec<String>,
@@ -60,26 +66,27 @@ pub struct Setup {
     pub preparations: Vec<String>,
 }
 
-/// Puts a project's networks on weave, and keeps the services of other hosts from starting on this one. Starts no container.
+/// Puts a project's networks on weave, and keeps the services of other hosts from starting on this
+/// one. Starts no container.
 ///
 /// # Errors
-/// If weave, Docker or Compose does not answer, the services cannot be placed like this, a network cannot be on weave, or a
-/// file cannot be written.
+/// If weave, Docker or Compose does not answer, the services cannot be placed like this, a network
+/// cannot be on weave, or a file cannot be written.
 pub async fn setup(
-    selection: &Selection,
+    selection: &ProjectSelection,
     request: SetupRequest,
     env: &Env,
-) -> Result<Setup, Failure> {
-    let inspection = Inspection::new(selection, request, env).await?;
+) -> Result<SetupSummary, Failure> {
+    let inspection = ProjectInspection::new(selection, request, env).await?;
 
     inspection.remove_old_networks(env).await?;
     inspection.apply(env).await
 }
 
 /// Project, with the decisions for this host.
-pub(crate) struct Inspection {
+pub(crate) struct ProjectInspection {
     compose: Compose,
-    files: Files,
+    files: ComposeFiles,
     pub project: Project,
     pub placement: Placement,
     pub networks: NetworkPlan,
@@ -89,17 +96,17 @@ pub(crate) struct Inspection {
     running_here: Services,
     /// Networks that the earlier record lists.
     previous_networks: BTreeSet<String>,
-    host: Host,
+    host: HostNetworking,
 }
 
-impl Inspection {
+impl ProjectInspection {
     pub async fn new(
-        selection: &Selection,
+        selection: &ProjectSelection,
         request: SetupRequest,
         env: &Env,
     ) -> Result<Self, Failure> {
         let compose = Compose::find(selection).await?;
-        let files = Files::find(selection)?;
+        let files = ComposeFiles::find(selection)?;
         engine::check_is_served().await?;
 
         let project = compose.read(&files.sources).await?;
@@ -216,7 +223,8 @@ impl Inspection {
         warnings
     }
 
-    /// Reads the project as Compose will see it on this host. Unlike the first reading, this needs the `env_file`s of its services.
+    /// Reads the project as Compose will see it on this host. Unlike the first reading, this needs
+    /// the `env_file`s of its services.
     pub async fn read_placed(&self) -> Result<Project, Failure> {
         let draft = draft(&self.host_file())?;
         let profiles = self
@@ -231,7 +239,8 @@ impl Inspection {
             .await
     }
 
-    /// Removes the networks that the project no longer uses here, or that have other settings. None of them has containers.
+    /// Removes the networks that the project no longer uses here, or that have other settings. None
+    /// of them has containers.
     pub async fn remove_old_networks(&self, env: &Env) -> Outcome {
         for name in &self.networks.outdated {
             engine::remove_network(name).await?;
@@ -246,7 +255,7 @@ impl Inspection {
     }
 
     /// Creates the networks, and writes the files. [`Self::remove_old_networks`] must have run.
-    async fn apply(self, env: &Env) -> Result<Setup, Failure> {
+    async fn apply(self, env: &Env) -> Result<SetupSummary, Failure> {
         let name = &self.project.name;
         let host_file = saved::create_directory(name)?.join(HOST_FILE);
         self.files.check_writable()?;
@@ -288,9 +297,9 @@ impl Inspection {
             ));
         }
 
-        Ok(Setup {
+        Ok(SetupSummary {
             file,
-            is_env_file: matches!(self.files.loading, Loading::EnvFile(_)),
+            is_env_file: matches!(self.files.loading, PlacementLoading::EnvFile(_)),
             networks: self
                 .networks
                 .planned
@@ -306,7 +315,8 @@ impl Inspection {
         })
     }
 
-    /// Finds or creates a network in the cluster, and then in Docker. Returns a warning if it lacks something.
+    /// Finds or creates a network in the cluster, and then in Docker. Returns a warning if it lacks
+    /// something.
     async fn create_network(
         &self,
         planned: &PlannedNetwork,
@@ -343,7 +353,8 @@ impl Inspection {
         result.map(|()| planned.warning_about(&created))
     }
 
-    /// Checks the project as Compose now reads it from these files, because its versions merge files differently.
+    /// Checks the project as Compose now reads it from these files, because its versions merge
+    /// files differently.
     async fn verify(&self, files: &[PathBuf]) -> Outcome {
         let merged = self.compose.read_active(files, []).await?;
 
@@ -385,7 +396,7 @@ fn choose(
     previous: Option<&SavedProject>,
     project: &Project,
     report: &Report,
-) -> Result<(Option<String>, Option<Choice>), Failure> {
+) -> Result<(Option<String>, Option<ServiceChoice>), Failure> {
     let Some(host_map) = host_map else {
         if request.host.is_some() {
             bail!("--host needs the key x-weave.hosts, which the project lacks.");
@@ -418,15 +429,16 @@ fn choose(
 
     Ok((
         Some(line.clone()),
-        Some(Choice::Only(host_map.services(|host| host == line))),
+        Some(ServiceChoice::Only(host_map.services(|host| host == line))),
     ))
 }
 
-/// Refuses a second project name in a directory whose `.env` can refer to the placement of only one.
-fn check_shared_env_file(files: &Files, project: &Project, directory: &Path) -> Outcome {
+/// Refuses a second project name in a directory whose `.env` can refer to the placement of only
+/// one.
+fn check_shared_env_file(files: &ComposeFiles, project: &Project, directory: &Path) -> Outcome {
     let others = SavedProject::all_in(directory);
 
-    if let Loading::EnvFile(_) = files.loading
+    if let PlacementLoading::EnvFile(_) = files.loading
         && let Some(other) = others.keys().find(|name| **name != project.name)
     {
         bail!(
@@ -439,7 +451,8 @@ fn check_shared_env_file(files: &Files, project: &Project, directory: &Path) -> 
     Ok(())
 }
 
-/// Returns the services whose image gives them an anonymous volume, as far as this host has their images.
+/// Returns the services whose image gives them an anonymous volume, as far as this host has their
+/// images.
 async fn services_with_image_volumes(project: &Project) -> Result<Services, Failure> {
     let mut found = Services::new();
 
@@ -455,7 +468,8 @@ async fn services_with_image_volumes(project: &Project) -> Result<Services, Fail
     Ok(found)
 }
 
-/// Returns the volumes that have data from before the project's first setup, as [`Placement::volumes`] spells them.
+/// Returns the volumes that have data from before the project's first setup, as
+/// [`Placement::volumes`] spells them.
 async fn volumes_with_data(
     project: &Project,
     placement: &Placement,
@@ -474,7 +488,8 @@ async fn volumes_with_data(
     Ok(found)
 }
 
-/// Returns whether a mounted directory has files that did not come with the project, because they have another owner.
+/// Returns whether a mounted directory has files that did not come with the project, because they
+/// have another owner.
 fn has_foreign_files(mounted: &Path, project: &Path) -> bool {
     let entries = match fs::read_dir(mounted) {
         Ok(entries) => entries,
@@ -495,10 +510,10 @@ async fn read_history(
     previous: Option<&SavedProject>,
     project: &Project,
     report: &Report,
-) -> Result<History, Failure> {
-    let mut history = History {
+) -> Result<PlacementHistory, Failure> {
+    let mut history = PlacementHistory {
         running: running(report, project),
-        ..History::default()
+        ..PlacementHistory::default()
     };
 
     if let Some(previous) = previous {
@@ -520,8 +535,8 @@ async fn read_history(
 }
 
 /// Finds the services of a project by their names in WeaveDNS.
-fn running(report: &Report, project: &Project) -> Running {
-    let mut running = Running::default();
+fn running(report: &Report, project: &Project) -> RunningServices {
+    let mut running = RunningServices::default();
     let Some(dns) = &report.dns else {
         return running;
     };
@@ -559,7 +574,7 @@ fn running(report: &Report, project: &Project) -> Running {
     running
 }
 
-async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
+async fn describe_host(env: &Env) -> Result<(Report, HostNetworking), Failure> {
     let report = env.client().report().await?;
 
     let Some(plugin) = report
@@ -600,7 +615,7 @@ async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
             .map(|network| (network.name.clone(), network.subnet)),
     );
 
-    let host = Host {
+    let host = HostNetworking {
         driver: plugin.driver_name.clone(),
         subnets,
         space,
@@ -618,13 +633,13 @@ pub(crate) fn draft(text: &str) -> Result<NamedTempFile, Failure> {
     written.map_err(|error| failure!("Cannot write a temporary file: {error}"))
 }
 
-/// Removes what [`setup`] has made for the project in a directory, and returns a description of each part. Networks with
-/// containers stay, for `docker compose down` to remove.
+/// Removes what [`setup`] has made for the project in a directory, and returns a description of
+/// each part. Networks with containers stay, for `docker compose down` to remove.
 ///
 /// # Errors
 /// If the project is not found, the user has edited weave's file, or a file cannot be changed.
-pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failure> {
-    let files = Files::find(selection)?;
+pub async fn undo(selection: &ProjectSelection, env: &Env) -> Result<Vec<String>, Failure> {
+    let files = ComposeFiles::find(selection)?;
     let mut removed = Vec::new();
 
     let (projects, others): (Vec<String>, Vec<String>) =
@@ -672,7 +687,8 @@ pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failu
     Ok(removed)
 }
 
-/// Removes the Docker networks that [`setup`] has created for a project, and returns a description of each.
+/// Removes the Docker networks that [`setup`] has created for a project, and returns a description
+/// of each.
 async fn remove_networks_of(project: &str) -> Result<Vec<String>, Failure> {
     if !engine::containers(project).await?.is_empty() {
         bail!(

@@ -6,26 +6,27 @@ use crate::project::{Project, Service, Services, join, quoted};
 
 /// Something that two services can share only on one host.
 #[derive(Debug)]
-pub(crate) struct Tie {
+pub(crate) struct ServiceTie {
     pub services: [String; 2],
     /// The shared resource, for messages.
     pub shared: String,
     pub is_volume: bool,
 }
 
-impl Tie {
+impl ServiceTie {
     /// Returns whether either end is among these services.
     pub fn touches(&self, services: &Services) -> bool {
         self.services.iter().any(|name| services.contains(name))
     }
 }
 
-/// Returns the ties of the `active` services. `is_copied` says whether a path comes to each host with the project.
+/// Returns the ties of the `active` services. `is_copied` says whether a path comes to each host
+/// with the project.
 pub(crate) fn ties(
     project: &Project,
     active: &Services,
     is_copied: impl Fn(&Path) -> bool,
-) -> Vec<Tie> {
+) -> Vec<ServiceTie> {
     let mut ties = Vec::new();
 
     for (name, service) in project
@@ -39,7 +40,7 @@ pub(crate) fn ties(
                 active.contains(other_name) || !service.profiles.is_disjoint(&other.profiles);
 
             if let Some(key) = reference(service, other_name, other) {
-                ties.push(Tie {
+                ties.push(ServiceTie {
                     services,
                     shared: format!("a container, through {key}"),
                     is_volume: false,
@@ -47,7 +48,7 @@ pub(crate) fn ties(
             } else if run_together
                 && let Some(source) = shared_volume(project, [service, other], &is_copied)
             {
-                ties.push(Tie {
+                ties.push(ServiceTie {
                     services,
                     shared: format!("the volume {}", quoted(source)),
                     is_volume: true,
@@ -78,7 +79,8 @@ fn reference(service: &Service, name: &str, target: &Service) -> Option<&'static
         .map(|(key, _)| key)
 }
 
-/// Returns whether a value of the form `service:NAME` or `container:NAME` means the service `target`, whose key is `name`.
+/// Returns whether a value of the form `service:NAME` or `container:NAME` means the service
+/// `target`, whose key is `name`.
 fn refers_to(value: &str, name: &str, target: &Service) -> bool {
     let mut parts = value.split(':');
 
@@ -114,7 +116,7 @@ fn shared_volume<'a>(
 }
 
 /// Returns the sets of services that ties connect.
-pub(crate) fn groups(ties: &[Tie]) -> Vec<Services> {
+pub(crate) fn groups(ties: &[ServiceTie]) -> Vec<Services> {
     let mut groups = Vec::<Services>::new();
 
     for tie in ties {

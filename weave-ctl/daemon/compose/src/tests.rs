@@ -6,15 +6,16 @@ use serde_json::{Value, json};
 use weave_api_types::v1::networks::{CreatedNetwork, NetworkInfo};
 use weave_types::network;
 
-use crate::dotenv::Origin;
-use crate::files::{Files, Loading};
+use crate::dotenv::EnvFileOrigin;
+use crate::files::{ComposeFiles, PlacementLoading};
 use crate::host_map::HostMap;
-use crate::networks::{DockerNetwork, Host, NetworkPlan};
-use crate::placement::{History, Placement, Running};
+use crate::networks::{DockerNetwork, HostNetworking, NetworkPlan};
+use crate::placement::{Placement, PlacementHistory, RunningServices};
 use crate::project::Project;
 use crate::*;
 
-/// Returns the name and description of a bridge in Docker. Those named `shop_*` belong to the project.
+/// Returns the name and description of a bridge in Docker. Those named `shop_*` belong to the
+/// project.
 fn bridge(name: &str, is_on_weave: bool) -> (String, DockerNetwork) {
     let project = if name.starts_with("shop_") {
         "shop"
@@ -33,8 +34,8 @@ fn bridge(name: &str, is_on_weave: bool) -> (String, DockerNetwork) {
     (name.to_owned(), network)
 }
 
-fn host() -> Host {
-    Host {
+fn host() -> HostNetworking {
+    HostNetworking {
         driver: "weave".to_owned(),
         subnets: vec![("other".to_owned(), "10.47.252.0/22".parse().unwrap())],
         space: network::Networks::new("10.40.0.0/13".parse().ok(), None, Vec::new())
@@ -54,7 +55,8 @@ fn parse(text: &str) -> Project {
     Project::parse(&format!("name: shop\n{text}")).unwrap()
 }
 
-/// Returns the request to Docker for the network `back`, once the cluster has created what the plan asks for.
+/// Returns the request to Docker for the network `back`, once the cluster has created what the plan
+/// asks for.
 fn docker_request(network: &str) -> Value {
     let plan = planned(network);
     let request = &plan.planned[0].request;
@@ -244,7 +246,7 @@ volumes:
   nfs: {driver_opts: {type: nfs}}";
 
 fn placed(services: Option<&str>, profiles: &str) -> Result<Placement, Failure> {
-    let choice = services.map(|text| Choice::Only(names(text)));
+    let choice = services.map(|text| ServiceChoice::Only(names(text)));
     let project = parse(TIED);
     Placement::new(&project, choice.as_ref(), profiles, |path| {
         path.ends_with("copied")
@@ -278,13 +280,13 @@ fn tied_services_are_listed_once_and_never_split() {
     }
 }
 
-fn running_elsewhere(service: &str) -> History {
-    History {
-        running: Running {
+fn running_elsewhere(service: &str) -> PlacementHistory {
+    PlacementHistory {
+        running: RunningServices {
             elsewhere: [(service.to_owned(), names("h2"))].into(),
-            ..Running::default()
+            ..RunningServices::default()
         },
-        ..History::default()
+        ..PlacementHistory::default()
     }
 }
 
@@ -302,8 +304,8 @@ fn a_user_without_a_choice_is_told_which_services_remain() {
 }
 
 /// Returns a history that has the service `db` in one of its sets.
-fn with_db(select: fn(&mut History) -> &mut Services) -> History {
-    let mut history = History::default();
+fn with_db(select: fn(&mut PlacementHistory) -> &mut Services) -> PlacementHistory {
+    let mut history = PlacementHistory::default();
     select(&mut history).insert("db".to_owned());
     history
 }
@@ -349,8 +351,13 @@ fn a_service_with_a_volume_moves_or_doubles_only_with_the_option() {
 #[test]
 fn a_service_without_a_host_is_never_passed_over_in_silence() {
     let project = parse("services: {db: {}, queue: {}, tool: {profiles: [tools]}}");
-    let mut placement =
-        Placement::new(&project, Some(&Choice::Only(names("db"))), "", |_| false).unwrap();
+    let mut placement = Placement::new(
+        &project,
+        Some(&ServiceChoice::Only(names("db"))),
+        "",
+        |_| false,
+    )
+    .unwrap();
 
     let host_map = HostMap([("one".to_owned(), names("db"))].into());
     let text = placement
@@ -359,9 +366,9 @@ fn a_service_without_a_host_is_never_passed_over_in_silence() {
         .text;
     assert!(text.starts_with("No host would run queue."), "{text}");
 
-    placement.warn_of_unplaced(&History {
+    placement.warn_of_unplaced(&PlacementHistory {
         known: Some(names("db")),
-        ..History::default()
+        ..PlacementHistory::default()
     });
     assert!(
         matches!(&placement.warnings[..], [only] if only.starts_with("queue runs on no other host"))
@@ -398,23 +405,23 @@ fn the_line_in_a_linked_env_file_leaves_no_trace() {
     let link = directory.path().join(".env");
 
     assert!(
-        dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
-            && dotenv::set_files(&link, Origin::Project, None).unwrap()
+        dotenv::set_files(&link, EnvFileOrigin::Project, Some("a:b")).unwrap()
+            && dotenv::set_files(&link, EnvFileOrigin::Project, None).unwrap()
     );
 
     std::os::unix::fs::symlink("settings", &link).unwrap();
     let own = "COMPOSE_FILE=a\r\nSECRET=x\n";
     fs::write(&link, own).unwrap();
     assert!(
-        dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
-            && !dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
+        dotenv::set_files(&link, EnvFileOrigin::Project, Some("a:b")).unwrap()
+            && !dotenv::set_files(&link, EnvFileOrigin::Project, Some("a:b")).unwrap()
     );
 
     let read = || fs::read_to_string(directory.path().join("settings")).unwrap();
     assert!(read().starts_with(&format!("{own}COMPOSE_FILE=\"a:b\" #")));
     assert_eq!(dotenv::value(&read(), "COMPOSE_FILE").unwrap(), "a");
 
-    dotenv::set_files(&link, Origin::Project, None).unwrap();
+    dotenv::set_files(&link, EnvFileOrigin::Project, None).unwrap();
     assert_eq!(read(), own);
 }
 
@@ -428,23 +435,23 @@ fn a_link_out_of_the_project_is_followed_only_if_the_user_names_it() {
     let target = directory.path().join("elsewhere");
     std::os::unix::fs::symlink("../elsewhere", &link).unwrap();
 
-    assert!(dotenv::set_files(&link, Origin::Project, Some("a")).is_err());
+    assert!(dotenv::set_files(&link, EnvFileOrigin::Project, Some("a")).is_err());
     assert!(!target.exists());
 
     fs::write(&target, "A=b\n").unwrap();
-    assert!(dotenv::set_files(&link, Origin::Project, Some("a")).is_err());
-    assert!(!dotenv::set_files(&link, Origin::Project, None).unwrap());
-    assert!(dotenv::set_files(&link, Origin::User, Some("a")).unwrap());
+    assert!(dotenv::set_files(&link, EnvFileOrigin::Project, Some("a")).is_err());
+    assert!(!dotenv::set_files(&link, EnvFileOrigin::Project, None).unwrap());
+    assert!(dotenv::set_files(&link, EnvFileOrigin::User, Some("a")).unwrap());
 }
 
 /// Returns a directory with an empty Compose file, and the options that select it.
-fn empty_project() -> (tempfile::TempDir, Selection) {
+fn empty_project() -> (tempfile::TempDir, ProjectSelection) {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("compose.yaml"), "").unwrap();
 
-    let selection = Selection {
+    let selection = ProjectSelection {
         directory: Some(directory.path().to_owned()),
-        ..Selection::default()
+        ..ProjectSelection::default()
     };
     (directory, selection)
 }
@@ -452,20 +459,20 @@ fn empty_project() -> (tempfile::TempDir, Selection) {
 #[test]
 fn the_override_file_is_recognised_until_it_is_edited() {
     let (_directory, selection) = empty_project();
-    let path = Files::find(&selection)
+    let path = ComposeFiles::find(&selection)
         .unwrap()
         .refer_to_placement("shop")
         .unwrap()
         .unwrap();
 
-    let again = Files::find(&selection).unwrap();
+    let again = ComposeFiles::find(&selection).unwrap();
     assert_eq!(
         (again.sources.len(), again.loading),
-        (1, Loading::Override(path.clone()))
+        (1, PlacementLoading::Override(path.clone()))
     );
 
     fs::write(&path, fs::read_to_string(&path).unwrap() + "# mine\n").unwrap();
-    assert!(Files::find(&selection).is_err());
+    assert!(ComposeFiles::find(&selection).is_err());
 }
 
 #[test]
@@ -474,7 +481,7 @@ fn the_users_override_file_stays_in_front_of_the_placement() {
     fs::write(directory.path().join("compose.override.yaml"), "# mine").unwrap();
 
     for _ in 0..2 {
-        let files = Files::find(&selection).unwrap();
+        let files = ComposeFiles::find(&selection).unwrap();
         let line = fs::read_to_string(files.refer_to_placement("shop").unwrap().unwrap()).unwrap();
 
         assert_eq!(files.sources.len(), 2);
@@ -495,7 +502,7 @@ fn the_projects_env_file_cannot_choose_where_weave_writes() {
     )
     .unwrap();
 
-    let written = Files::find(&selection)
+    let written = ComposeFiles::find(&selection)
         .unwrap()
         .refer_to_placement("shop")
         .unwrap();

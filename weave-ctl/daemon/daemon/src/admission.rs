@@ -1,39 +1,41 @@
-//! Admission control for incoming handshakes. A handshake uses memory before the peer is identified, so the number of
-//! concurrent handshakes is limited (wire.md 12.6). When all slots are taken, a new handshake replaces the oldest one
-//! from the busiest network, so that silent connections cannot lock others out. Known peers have separate slots.
+//! Admission control for incoming handshakes. A handshake uses memory before the peer is
+//! identified, so the number of concurrent handshakes is limited (wire.md 12.6). When all slots are
+//! taken, a new handshake replaces the oldest one from the busiest network, so that silent
+//! connections cannot lock others out. Known peers have separate slots.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 use weave_types::Now;
 
 /// Limits for one class of sources.
-struct Quota {
-    /// Maximum number of concurrent handshakes. Each may buffer a features message of the maximum size.
+struct HandshakeQuota {
+    /// Maximum number of concurrent handshakes. Each may buffer a features message of the maximum
+    /// size.
     total: usize,
     /// Maximum number of concurrent handshakes from one source.
     per_source: usize,
     /// Rate limit for new handshakes from one source.
-    rate: Rate,
+    rate: RefillRate,
 }
 
-/// Limits for unknown sources. Each source may start as many handshakes as Weave Net allows for all sources together
-/// (wire.md 2.1).
-const UNKNOWN: Quota = Quota {
+/// Limits for unknown sources. Each source may start as many handshakes as Weave Net allows for all
+/// sources together (wire.md 2.1).
+const UNKNOWN: HandshakeQuota = HandshakeQuota {
     total: 256,
     per_source: 16,
-    rate: Rate {
+    rate: RefillRate {
         burst: 20,
         every: Duration::from_millis(50),
     },
 };
 /// Limits for known peers, which may share their address (NAT) with unknown hosts.
-const KNOWN: Quota = Quota {
+const KNOWN: HandshakeQuota = HandshakeQuota {
     total: 256,
     per_source: 64,
-    rate: Rate {
+    rate: RefillRate {
         burst: 100,
         every: Duration::from_millis(10),
     },
@@ -43,7 +45,7 @@ const MAX_SOURCES: usize = 4096;
 
 /// Class of a source. Each class has its own slots and rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Class {
+pub(crate) enum SourceClass {
     /// Address of a current or former peer.
     Known,
     Unknown,
@@ -53,14 +55,14 @@ pub(crate) enum Class {
 pub(crate) type Ticket = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Handshake {
+struct ActiveHandshake {
     source: IpAddr,
-    class: Class,
+    class: SourceClass,
 }
 
 /// Permission to begin a handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Admitted {
+pub(crate) struct HandshakePermit {
     pub(crate) ticket: Ticket,
     /// Handshake to abort in exchange.
     pub(crate) evicted: Option<Ticket>,
@@ -68,24 +70,29 @@ pub(crate) struct Admitted {
 
 /// Handshakes in progress and rate limits by source.
 #[derive(Debug, Default)]
-pub(crate) struct Admission {
-    active: BTreeMap<Ticket, Handshake>,
-    rates: HashMap<(IpAddr, Class), TokenBucket>,
+pub(crate) struct HandshakeAdmission {
+    active: BTreeMap<Ticket, ActiveHandshake>,
+    rates: HashMap<(IpAddr, SourceClass), TokenBucket>,
     last_ticket: Ticket,
     rejected: u64,
 }
 
-impl Admission {
-    /// Admits a handshake, or returns `None` if the source has exceeded its rate. [`Self::done`] must be called at the
-    /// end, unless the handshake is evicted.
-    pub(crate) fn admit(&mut self, now: Now, source: IpAddr, class: Class) -> Option<Admitted> {
-        let new = Handshake {
+impl HandshakeAdmission {
+    /// Admits a handshake, or returns `None` if the source has exceeded its rate. [`Self::done`]
+    /// must be called at the end, unless the handshake is evicted.
+    pub(crate) fn admit(
+        &mut self,
+        now: Now,
+        source: IpAddr,
+        class: SourceClass,
+    ) -> Option<HandshakePermit> {
+        let new = ActiveHandshake {
             source: source_of(source),
             class,
         };
         let quota = match class {
-            Class::Known => &KNOWN,
-            Class::Unknown => &UNKNOWN,
+            SourceClass::Known => &KNOWN,
+            SourceClass::Unknown => &UNKNOWN,
         };
         if !self.is_within_rate(now, new, quota) {
             self.rejected += 1;
@@ -100,17 +107,17 @@ impl Admission {
 
         self.last_ticket += 1;
         self.active.insert(self.last_ticket, new);
-        Some(Admitted {
+        Some(HandshakePermit {
             ticket: self.last_ticket,
             evicted,
         })
     }
 
-    fn is_within_rate(&mut self, now: Now, new: Handshake, quota: &Quota) -> bool {
+    fn is_within_rate(&mut self, now: Now, new: ActiveHandshake, quota: &HandshakeQuota) -> bool {
         let key = (new.source, new.class);
         if self.rates.len() >= MAX_SOURCES && !self.rates.contains_key(&key) {
             self.rates.retain(|_, bucket| !bucket.is_full(now));
-            if self.rates.len() >= MAX_SOURCES && new.class == Class::Unknown {
+            if self.rates.len() >= MAX_SOURCES && new.class == SourceClass::Unknown {
                 return false;
             }
         }
@@ -123,7 +130,7 @@ impl Admission {
     }
 
     /// Returns the handshake to evict for a new one, if no slot is free.
-    fn choose_eviction(&self, new: Handshake, quota: &Quota) -> Option<Ticket> {
+    fn choose_eviction(&self, new: ActiveHandshake, quota: &HandshakeQuota) -> Option<Ticket> {
         if self.active.len() < quota.per_source {
             return None;
         }
@@ -177,7 +184,8 @@ impl Admission {
     }
 }
 
-/// Returns the address that identifies a source: the IPv4 address, or the /64 network of an IPv6 host.
+/// Returns the address that identifies a source: the IPv4 address, or the /64 network of an IPv6
+/// host.
 pub(super) fn source_of(source: IpAddr) -> IpAddr {
     masked(source.to_canonical(), 32, 64)
 }
@@ -207,17 +215,18 @@ mod tests {
         IpAddr::from(((0x2001_0db8_0000_u128 << 80) + (n << 64)).to_be_bytes())
     }
 
-    /// Starts a handshake from `source` and asserts that the handshakes from `flood` do not evict it.
+    /// Starts a handshake from `source` and asserts that the handshakes from `flood` do not evict
+    /// it.
     fn assert_admitted(
-        admission: &mut Admission,
+        admission: &mut HandshakeAdmission,
         flood: impl Iterator<Item = IpAddr>,
         source: IpAddr,
-        class: Class,
+        class: SourceClass,
     ) {
         let now = Duration::from_secs(30);
         let ours = admission.admit(now, source, class).unwrap().ticket;
         for source in flood {
-            admission.admit(now, source, Class::Unknown);
+            admission.admit(now, source, SourceClass::Unknown);
         }
         assert!(admission.active.contains_key(&ours), "evicted");
         assert!(admission.active.len() <= UNKNOWN.total + KNOWN.total);
@@ -232,56 +241,75 @@ mod tests {
             |n| network_of_ipv6(u128::from(n)),
         ];
         for flood in floods {
-            let mut admission = Admission::default();
+            let mut admission = HandshakeAdmission::default();
             for n in 0..500 {
-                admission.admit(Now::ZERO, flood(n), Class::Unknown);
+                admission.admit(Now::ZERO, flood(n), SourceClass::Unknown);
             }
-            assert_admitted(&mut admission, (0..500).map(flood), host(1), Class::Unknown);
-            assert_admitted(&mut admission, (0..500).map(flood), host(2), Class::Known);
+            assert_admitted(
+                &mut admission,
+                (0..500).map(flood),
+                host(1),
+                SourceClass::Unknown,
+            );
+            assert_admitted(
+                &mut admission,
+                (0..500).map(flood),
+                host(2),
+                SourceClass::Known,
+            );
         }
     }
 
     #[test]
     fn known_peers_have_separate_slots() {
-        let mut admission = Admission::default();
+        let mut admission = HandshakeAdmission::default();
         // More sources than slots, spread over the whole address space.
         let scattered = |n: u32| IpAddr::from((n << 12).to_be_bytes());
         assert_admitted(
             &mut admission,
             (1..2000).map(scattered),
             host(1),
-            Class::Known,
+            SourceClass::Known,
         );
         assert!(admission.take_rejected() > 1500);
         // An unknown host shares an address with a known peer.
         let now = Duration::from_secs(30);
         let admitted = (0..50)
-            .filter_map(|_| admission.admit(now, host(1), Class::Known))
+            .filter_map(|_| admission.admit(now, host(1), SourceClass::Known))
             .count();
         assert_eq!(admitted, 50);
-        assert_admitted(&mut admission, std::iter::empty(), host(1), Class::Known);
+        assert_admitted(
+            &mut admission,
+            std::iter::empty(),
+            host(1),
+            SourceClass::Known,
+        );
     }
 
     #[test]
     fn a_full_source_evicts_its_oldest_handshake() {
-        let mut admission = Admission::default();
-        let first = admission.admit(Now::ZERO, host(1), Class::Unknown).unwrap();
+        let mut admission = HandshakeAdmission::default();
+        let first = admission
+            .admit(Now::ZERO, host(1), SourceClass::Unknown)
+            .unwrap();
         assert_eq!(first.evicted, None);
         for _ in 1..UNKNOWN.per_source {
             assert_eq!(
                 admission
-                    .admit(Now::ZERO, host(1), Class::Unknown)
+                    .admit(Now::ZERO, host(1), SourceClass::Unknown)
                     .unwrap()
                     .evicted,
                 None
             );
         }
-        let next = admission.admit(Now::ZERO, host(1), Class::Unknown).unwrap();
+        let next = admission
+            .admit(Now::ZERO, host(1), SourceClass::Unknown)
+            .unwrap();
         assert_eq!(next.evicted, Some(first.ticket));
         admission.done(next.ticket);
         assert_eq!(
             admission
-                .admit(Now::ZERO, host(1), Class::Unknown)
+                .admit(Now::ZERO, host(1), SourceClass::Unknown)
                 .unwrap()
                 .evicted,
             None
@@ -290,11 +318,11 @@ mod tests {
 
     #[test]
     fn the_rate_of_handshakes_is_limited() {
-        let mut admission = Admission::default();
+        let mut admission = HandshakeAdmission::default();
         let mut count = 0;
         for millis in 0..10_000 {
             if let Some(admitted) =
-                admission.admit(Duration::from_millis(millis), host(1), Class::Unknown)
+                admission.admit(Duration::from_millis(millis), host(1), SourceClass::Unknown)
             {
                 admission.done(admitted.ticket);
                 count += 1;
@@ -306,11 +334,13 @@ mod tests {
 
     #[test]
     fn the_number_of_tracked_sources_is_limited() {
-        let mut admission = Admission::default();
+        let mut admission = HandshakeAdmission::default();
         for n in 0..10_000 {
-            if let Some(admitted) =
-                admission.admit(Duration::from_micros(n.into()), host(n), Class::Unknown)
-            {
+            if let Some(admitted) = admission.admit(
+                Duration::from_micros(n.into()),
+                host(n),
+                SourceClass::Unknown,
+            ) {
                 admission.done(admitted.ticket);
             }
         }

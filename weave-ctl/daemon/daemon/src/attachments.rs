@@ -1,4 +1,5 @@
-//! What the container runtimes know about this host's containers, for cluster queries (control.md 9.1).
+//! What the container runtimes know about this host's containers, for cluster queries (control.md
+//! 9.1).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -63,7 +64,8 @@ async fn list(
     );
 
     let mut records = records.unwrap_or_default();
-    // A record without a port is that of a stopped container. These come last, so that one with a record is listed once.
+    // A record without a port is that of a stopped container. These come last, so that one with a
+    // record is listed once.
     records.extend(stopped.into_iter().map(|container| Record {
         container,
         ..Record::default()
@@ -74,7 +76,8 @@ async fn list(
         .collect()
 }
 
-/// Describes a container. `paused` and `unhealthy` list the IDs that Docker reports in these states.
+/// Describes a container. `paused` and `unhealthy` list the IDs that Docker reports in these
+/// states.
 fn describe(
     endpoints: &Endpoints,
     record: &Record,

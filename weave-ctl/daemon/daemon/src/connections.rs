@@ -1,8 +1,9 @@
-//! Tokio tasks that dial, accept, read and write the control connections. The node makes all decisions.
+//! Tokio tasks that dial, accept, read and write the control connections. The node makes all
+//! decisions.
 //!
-//! A connection is *handshaking* in a task of its own, *unstarted* once it has an ID and awaits the node's decision,
-//! and *live* once the node has started it. Only a live connection has a reader and a writer. IDs are never reused,
-//! so a late command cannot reach another connection.
+//! A connection is *handshaking* in a task of its own, *unstarted* once it has an ID and awaits the
+//! node's decision, and *live* once the node has started it. Only a live connection has a reader
+//! and a writer. IDs are never reused, so a late command cannot reach another connection.
 
 mod accepting;
 mod dialling;
@@ -20,14 +21,15 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_membership::passwords::Passwords;
 use weave_mesh::ConnId;
-use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
+use weave_mesh::core::{CompletedHandshake, MeshInput};
 use weave_mesh::crypto::Password;
 use weave_mesh::handshake::Dialect;
-use weave_mesh::targets::Effort;
-use weave_node::{ConnectionCommand, Handshake, HandshakeConfig, Input, NodeReport};
-use weave_transport::udp::{Endpoint, Incoming};
+use weave_mesh::targets::DialEffort;
+use weave_node::{ConnectionCommand, HandshakeConfig, NodeHandshake, NodeInput, NodeReport};
+use weave_transport::udp::{Endpoint, IncomingUdpStream};
 use weave_transport::{
-    Accepted, ByteStream, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer,
+    ByteStream, EstablishedConnection, HandshakeFailure, HandshakeOutcome, Reader, Reservation,
+    Stream, Writer,
 };
 use weave_types::connection::ConnectionError;
 use weave_types::trusted::TrustedSubnets;
@@ -43,15 +45,19 @@ const CAPACITY: usize = 1024;
 /// Means of opening a connection.
 #[derive(Clone, Copy)]
 enum Dialler<'a> {
-    Tcp(Effort),
+    Tcp(DialEffort),
     Udp(&'a Arc<Endpoint>),
 }
 
 /// Event of a task.
-pub(crate) enum Event {
-    /// A handshake has succeeded, with the address that was dialled and this host's number for the connection. The connection
-    /// has no ID yet.
-    Connected(Box<(Connected, Accepted)>, Option<SocketAddr>, u64),
+pub(crate) enum ConnectionTaskEvent {
+    /// A handshake has succeeded, with the address that was dialled and this host's number for the
+    /// connection. The connection has no ID yet.
+    Connected(
+        Box<(EstablishedConnection, HandshakeOutcome)>,
+        Option<SocketAddr>,
+        u64,
+    ),
     /// A handshake has ended in a refusal, with these records.
     Refused(Vec<String>),
     /// Input for the mesh, with the memory that is reserved for a received message.
@@ -59,15 +65,15 @@ pub(crate) enum Event {
     Sent(ConnId),
 }
 
-impl From<MeshInput> for Event {
+impl From<MeshInput> for ConnectionTaskEvent {
     fn from(input: MeshInput) -> Self {
         Self::Mesh(input, None)
     }
 }
 
 /// State shared by the tasks that dial, accept, read and write connections.
-struct Shared {
-    events: mpsc::Sender<Event>,
+struct ConnectionContext {
+    events: mpsc::Sender<ConnectionTaskEvent>,
     handshake_config: watch::Sender<HandshakeConfig>,
     trusted_subnets: TrustedSubnets,
     known: KnownAddresses,
@@ -79,12 +85,12 @@ struct Shared {
 
 /// All control connections of this host.
 pub(crate) struct Connections {
-    shared: Arc<Shared>,
-    events: mpsc::Receiver<Event>,
+    shared: Arc<ConnectionContext>,
+    events: mpsc::Receiver<ConnectionTaskEvent>,
     next: ConnId,
     /// Connections that the mesh has neither accepted nor rejected yet.
-    unstarted: BTreeMap<ConnId, Connected>,
-    live: BTreeMap<ConnId, Live>,
+    unstarted: BTreeMap<ConnId, EstablishedConnection>,
+    live: BTreeMap<ConnId, LiveConnection>,
     /// Streams over UDP; `None` without encryption or without sleeve.
     udp: Option<Arc<Endpoint>>,
 }
@@ -98,7 +104,7 @@ impl Drop for Connections {
     }
 }
 
-struct Live {
+struct LiveConnection {
     writer: mpsc::UnboundedSender<Vec<u8>>,
     /// Round-trip time in microseconds; 0 until measured.
     round_trip: Arc<AtomicU32>,
@@ -117,12 +123,13 @@ impl Connections {
         port: u16,
     ) -> Self {
         let (sender, events) = mpsc::channel(CAPACITY);
-        let shared = Shared {
+        let shared = ConnectionContext {
             events: sender,
             handshake_config: watch::Sender::new(handshake_config),
             trusted_subnets,
             known: KnownAddresses::default(),
-            // `--host ::` stands for all addresses, including IPv4, so it does not restrict the source address.
+            // `--host ::` stands for all addresses, including IPv4, so it does not restrict the
+            // source address.
             host: host.filter(|host| *host != Ipv6Addr::UNSPECIFIED),
             port,
         };
@@ -142,11 +149,12 @@ impl Connections {
         self.shared.handshake_config.subscribe()
     }
 
-    /// Returns the task that accepts connections. It runs until aborted. `udp` also serves later dials.
+    /// Returns the task that accepts connections. It runs until aborted. `udp` also serves later
+    /// dials.
     pub(crate) fn accept(
         &mut self,
-        listener: BoxFuture<'static, (TcpListener, weave_sockets::Claim)>,
-        udp: Option<(Arc<Endpoint>, mpsc::Receiver<Incoming>)>,
+        listener: BoxFuture<'static, (TcpListener, weave_sockets::SocketClaim)>,
+        udp: Option<(Arc<Endpoint>, mpsc::Receiver<IncomingUdpStream>)>,
     ) -> impl Future<Output = ()> + use<> {
         let (endpoint, incoming) = udp.unzip();
         self.udp = endpoint;
@@ -158,43 +166,52 @@ impl Connections {
     }
 
     /// Waits for events, and returns at most `limit`. Cancel-safe.
-    pub(crate) async fn next(&mut self, limit: usize) -> Vec<Event> {
+    pub(crate) async fn next(&mut self, limit: usize) -> Vec<ConnectionTaskEvent> {
         let mut events = Vec::new();
         self.events.recv_many(&mut events, limit).await;
         events
     }
 
-    /// Turns an event into the node's input. A new connection gets its ID; one that carries frames goes to `take_stream` instead,
-    /// with its ticket.
+    /// Turns an event into the node's input. A new connection gets its ID; one that carries frames
+    /// goes to `take_stream` instead, with its ticket.
     pub(crate) fn register(
         &mut self,
-        event: Event,
+        event: ConnectionTaskEvent,
         take_stream: impl FnOnce(u64, Stream),
-    ) -> Option<(Input, Option<Reservation>)> {
+    ) -> Option<(NodeInput, Option<Reservation>)> {
         let ((mut connected, accepted), dialled, our_conn_id) = match event {
-            Event::Mesh(input, reservation) => return Some((Input::Mesh(input), reservation)),
-            Event::Sent(conn) => return Some((Input::Sent(conn), None)),
-            Event::Refused(records) => return Some((Input::Refused(records), None)),
-            Event::Connected(done, dialled, our_conn_id) => (*done, dialled, our_conn_id),
+            ConnectionTaskEvent::Mesh(input, reservation) => {
+                return Some((NodeInput::Mesh(input), reservation));
+            }
+            ConnectionTaskEvent::Sent(conn) => return Some((NodeInput::Sent(conn), None)),
+            ConnectionTaskEvent::Refused(records) => {
+                return Some((NodeInput::Refused(records), None));
+            }
+            ConnectionTaskEvent::Connected(done, dialled, our_conn_id) => {
+                (*done, dialled, our_conn_id)
+            }
         };
 
-        if matches!(&accepted, Accepted::Peer(features) if features.dialect() == Dialect::Weave) {
+        if matches!(&accepted, HandshakeOutcome::Peer(features) if features.dialect() == Dialect::Weave)
+        {
             connected.reader.rely_on_heartbeats();
         }
 
         self.next.0 += 1;
         let input = match accepted {
-            Accepted::Stream(_) | Accepted::Applicant(..) if connected.is_over_udp() => {
+            HandshakeOutcome::Stream(_) | HandshakeOutcome::Applicant(..)
+                if connected.is_over_udp() =>
+            {
                 return None;
             }
-            Accepted::Stream(ticket) => {
+            HandshakeOutcome::Stream(ticket) => {
                 take_stream(ticket, connected.into());
                 return None;
             }
-            Accepted::Applicant(key, token, host) => {
-                Input::Applicant(self.next, (key, token, host))
+            HandshakeOutcome::Applicant(key, token, host) => {
+                NodeInput::Applicant(self.next, (key, token, host))
             }
-            Accepted::Peer(features) => Input::Connected(Box::new(Handshake {
+            HandshakeOutcome::Peer(features) => NodeInput::Connected(Box::new(NodeHandshake {
                 mesh: CompletedHandshake {
                     conn: self.next,
                     outbound: dialled.is_some(),
@@ -270,7 +287,8 @@ impl Connections {
 
     /// Starts the reader and the writer of a connection that the node has accepted.
     fn start(&mut self, conn: ConnId) {
-        let Some(Connected { reader, writer, .. }) = self.unstarted.remove(&conn) else {
+        let Some(EstablishedConnection { reader, writer, .. }) = self.unstarted.remove(&conn)
+        else {
             return;
         };
 
@@ -286,7 +304,7 @@ impl Connections {
         ));
         tasks.spawn(write(Arc::clone(&self.shared), conn, writer, bodies));
 
-        let live = Live {
+        let live = LiveConnection {
             writer: queue,
             round_trip,
             proven,
@@ -316,9 +334,9 @@ impl Connections {
     }
 }
 
-impl Shared {
+impl ConnectionContext {
     /// Queues an event, waiting while the queue is full. Does nothing after the loop has ended.
-    async fn send(&self, event: impl Into<Event>) {
+    async fn send(&self, event: impl Into<ConnectionTaskEvent>) {
         let _ = self.events.send(event.into()).await;
     }
 
@@ -343,7 +361,7 @@ impl Shared {
         if let HandshakeFailure::Refused { records, .. }
         | HandshakeFailure::Unwelcome(_, _, records) = error
         {
-            self.send(Event::Refused(records)).await;
+            self.send(ConnectionTaskEvent::Refused(records)).await;
         }
         reported
     }
@@ -356,7 +374,12 @@ fn both(passwords: Option<&Passwords>) -> (Option<&Password>, Option<&Password>)
     })
 }
 
-async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip: Arc<AtomicU32>) {
+async fn read(
+    shared: Arc<ConnectionContext>,
+    conn: ConnId,
+    mut reader: Reader,
+    round_trip: Arc<AtomicU32>,
+) {
     loop {
         let message = match reader.next().await {
             Ok(message) => message,
@@ -368,13 +391,13 @@ async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip:
 
         let input = MeshInput::Received { conn, message };
         shared
-            .send(Event::Mesh(input, reader.take_reservation()))
+            .send(ConnectionTaskEvent::Mesh(input, reader.take_reservation()))
             .await;
     }
 }
 
 async fn write(
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionContext>,
     conn: ConnId,
     mut writer: Writer,
     mut bodies: mpsc::UnboundedReceiver<Vec<u8>>,
@@ -383,7 +406,7 @@ async fn write(
         if let Err(error) = writer.send(&body).await {
             return shared.closed(conn, error).await;
         }
-        shared.send(Event::Sent(conn)).await;
+        shared.send(ConnectionTaskEvent::Sent(conn)).await;
     }
 }
 
@@ -391,13 +414,13 @@ async fn write(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use tokio::io::AsyncWriteExt;
-    use weave_mesh::handshake::{Features, HEADER};
+    use weave_mesh::handshake::{HEADER, PeerFeatures};
     use weave_types::name::PeerName;
 
     use super::*;
 
-    fn features(number: u64) -> Features {
-        Features {
+    fn features(number: u64) -> PeerFeatures {
+        PeerFeatures {
             name: PeerName::from_u64(number).unwrap(),
             nickname: String::new(),
             uid: number,
@@ -409,7 +432,8 @@ mod tests {
         }
     }
 
-    /// Returns the connections of a host that accepts at the returned port of 127.0.0.1 until the tasks are dropped.
+    /// Returns the connections of a host that accepts at the returned port of 127.0.0.1 until the
+    /// tasks are dropped.
     fn host(
         passwords: Option<Passwords>,
         trusted: TrustedSubnets,
@@ -431,17 +455,20 @@ mod tests {
         (connections, address, tasks)
     }
 
-    async fn next_handshake(connections: &mut Connections) -> Handshake {
+    async fn next_handshake(connections: &mut Connections) -> NodeHandshake {
         loop {
             let event = connections.next(1).await.remove(0);
-            if let Some((Input::Connected(handshake), _)) = connections.register(event, |_, _| {}) {
+            if let Some((NodeInput::Connected(handshake), _)) =
+                connections.register(event, |_, _| {})
+            {
                 return *handshake;
             }
         }
     }
 
-    /// 18 sources occupy all handshake slots and send nothing after the header. An unknown peer and a known peer still
-    /// connect, and so does a peer that shares an address with the silent sources.
+    /// 18 sources occupy all handshake slots and send nothing after the header. An unknown peer and
+    /// a known peer still connect, and so does a peer that shares an address with the silent
+    /// sources.
     #[tokio::test]
     async fn silent_connections_do_not_block_new_peers() {
         let (mut connections, to_us, _tasks) = host(None, TrustedSubnets::default());
@@ -501,7 +528,7 @@ mod tests {
             }
         });
         connections.execute(ConnectionCommand::Dial {
-            effort: Effort::Full,
+            effort: DialEffort::Full,
             target,
             names: Vec::new(),
         });
@@ -536,7 +563,7 @@ mod tests {
 
             let remote_listener = weave_transport::listen(Some(host), 0).unwrap();
             connections.execute(ConnectionCommand::Dial {
-                effort: Effort::Full,
+                effort: DialEffort::Full,
                 target: remote_listener.local_addr().unwrap(),
                 names: Vec::new(),
             });

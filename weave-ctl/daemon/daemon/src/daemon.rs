@@ -1,24 +1,27 @@
-//! The daemon's loop. It feeds the [`Node`] and passes its outputs on, and waits for nothing but the next event.
+//! The daemon's loop. It feeds the [`Node`] and passes its outputs on, and waits for nothing but
+//! the next event.
 //!
-//! The loop is *running* until a signal or a new peer name gives it an [`ExitReason`], and then *stopping* until the
-//! node has ended. The first reason stands. In both states, all outputs are carried out before the loop waits again.
+//! The loop is *running* until a signal or a new peer name gives it an [`ExitReason`], and then
+//! *stopping* until the node has ended. The first reason stands. In both states, all outputs are
+//! carried out before the loop waits again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use nix::time::{ClockId, clock_gettime};
-use weave_node::{Input, Node, Output, Reply, Time};
-use weave_node_handle::Inbox;
+use weave_node::{Node, NodeInput, NodeOutput, Reply, Time};
+use weave_node_handle::NodeInbox;
 use weave_paths::PathInput;
 use weave_reconciler::PathDriver;
 use weave_store::Store;
 
-use crate::connections::{Connections, Event};
-use crate::saver::{Saver, Storage};
+use crate::connections::{ConnectionTaskEvent, Connections};
+use crate::saver::{NodeStorage, Saver};
 use crate::watchdog::{self, Watchdog};
 
-/// Maximum number of events of one queue in one turn, so that saving and answering are not delayed for long.
+/// Maximum number of events of one queue in one turn, so that saving and answering are not delayed
+/// for long.
 const BATCH: usize = 256;
 
 /// Reason why the daemon ends.
@@ -49,7 +52,7 @@ pub(crate) fn time_since(started: Instant) -> Time {
 pub(crate) struct Daemon {
     node: Node,
     started: Instant,
-    inbox: Inbox,
+    inbox: NodeInbox,
     connections: Connections,
     paths: PathDriver,
     saver: Saver,
@@ -63,10 +66,10 @@ pub(crate) struct Daemon {
 impl Daemon {
     pub(crate) fn new(
         (node, started): (Node, Instant),
-        inbox: Inbox,
+        inbox: NodeInbox,
         connections: Connections,
         paths: PathDriver,
-        storage: Storage,
+        storage: NodeStorage,
     ) -> anyhow::Result<Self> {
         Ok(Self {
             node,
@@ -127,26 +130,27 @@ impl Daemon {
                 arrived = self.paths.heartbeats() => heartbeats = arrived.context("cannot wait for heartbeats")?,
                 result = self.saver.saved() => {
                     self.check_disk();
-                    self.handle(Input::Saved(result?));
+                    self.handle(NodeInput::Saved(result?));
                 }
                 _ = heartbeat.tick() => watchdog.feed(),
                 () = &mut timer, if deadline.is_some() => {}
             }
 
-            // A busy runtime polls descriptors late, while sleeve's threads wake this task at once. If their probes overtook
-            // those of the fast path, both ends would count the latter as lost.
+            // A busy runtime polls descriptors late, while sleeve's threads wake this task at once.
+            // If their probes overtook those of the fast path, both ends would count the latter as
+            // lost.
             heartbeats.extend(self.paths.take_heartbeats());
             for heartbeat in heartbeats {
-                self.handle(Input::Path(PathInput::Heartbeat(heartbeat)));
+                self.handle(NodeInput::Path(PathInput::Heartbeat(heartbeat)));
             }
         }
     }
 
-    fn handle(&mut self, input: Input) {
+    fn handle(&mut self, input: NodeInput) {
         self.node.handle(time_since(self.started), input);
     }
 
-    fn on_connection(&mut self, event: Event) {
+    fn on_connection(&mut self, event: ConnectionTaskEvent) {
         // The memory of a received message stays reserved until the message has been handled.
         if let Some((input, _reservation)) = self.connections.register(event, |ticket, stream| {
             self.paths.accept_stream(ticket, stream)
@@ -157,7 +161,7 @@ impl Daemon {
 
     fn stop(&mut self, reason: ExitReason) {
         self.exit.get_or_insert(reason);
-        self.handle(Input::Stop {
+        self.handle(NodeInput::Stop {
             will_restart: reason == ExitReason::Renamed,
         });
     }
@@ -167,7 +171,7 @@ impl Daemon {
         let failure = self.store.write_failure();
         if failure != self.disk_failure {
             self.disk_failure.clone_from(&failure);
-            self.handle(Input::Disk(failure));
+            self.handle(NodeInput::Disk(failure));
         }
     }
 
@@ -183,33 +187,33 @@ impl Daemon {
     }
 
     /// Carries out an output. Returns whether that has given the node another input.
-    fn execute(&mut self, output: Output) -> bool {
+    fn execute(&mut self, output: NodeOutput) -> bool {
         match output {
-            Output::Connection(command) => self.connections.execute(command),
-            Output::Path(command) => {
+            NodeOutput::Connection(command) => self.connections.execute(command),
+            NodeOutput::Path(command) => {
                 if let Some(input) = self.paths.execute(command) {
                     self.handle(input);
                     return true;
                 }
             }
-            Output::Policy(command) => self.paths.enforce(command),
-            Output::Zone(update) => self.inbox.update_zone(update),
-            Output::Networks(networks) => self.inbox.update_networks(networks),
-            Output::Save(save) => self.saver.save(save),
-            Output::Answer(id, mut result) => {
+            NodeOutput::Policy(command) => self.paths.enforce(command),
+            NodeOutput::Zone(update) => self.inbox.update_zone(update),
+            NodeOutput::Networks(networks) => self.inbox.update_networks(networks),
+            NodeOutput::Save(save) => self.saver.save(save),
+            NodeOutput::Answer(id, mut result) => {
                 if let Ok(Reply::Report(report)) = &mut result {
                     self.connections.add_round_trips(report);
                 }
                 self.inbox.answer(id, result);
             }
-            Output::FindAttached => self.paths.find_attached(),
-            Output::AllowedAddresses(allowed) => self.paths.set_allowed(allowed),
-            Output::AddressUse(allowed) => self.paths.set_address_use(allowed),
-            Output::GivenPeers(peers) => self.paths.set_given_peers(peers),
-            Output::OwnRanges(ranges) => self.paths.set_own_ranges(ranges),
-            Output::Multicast(filters) => self.paths.set_filters(&filters),
-            Output::Unicast(from, message) => self.inbox.deliver(from, message),
-            Output::Renamed => {
+            NodeOutput::FindAttached => self.paths.find_attached(),
+            NodeOutput::AllowedAddresses(allowed) => self.paths.set_allowed(allowed),
+            NodeOutput::AddressUse(allowed) => self.paths.set_address_use(allowed),
+            NodeOutput::GivenPeers(peers) => self.paths.set_given_peers(peers),
+            NodeOutput::OwnRanges(ranges) => self.paths.set_own_ranges(ranges),
+            NodeOutput::Multicast(filters) => self.paths.set_filters(&filters),
+            NodeOutput::Unicast(from, message) => self.inbox.deliver(from, message),
+            NodeOutput::Renamed => {
                 self.stop(ExitReason::Renamed);
                 return true;
             }

@@ -1,20 +1,21 @@
-//! Detects a host that has lost its data directory. Such a host must not create a new address ring while another host may
-//! have the old one. Evidence of an earlier installation is a small file in the data directory, the copy of the
-//! remembered peers in the run directory, or containers that are still attached.
+//! Detects a host that has lost its data directory. Such a host must not create a new address ring
+//! while another host may have the old one. Evidence of an earlier installation is a small file in
+//! the data directory, the copy of the remembered peers in the run directory, or containers that
+//! are still attached.
 
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use weave_api_types::waiting::DATA_LOST;
-use weave_compat::data::History;
+use weave_compat::data::HostHistory;
 use weave_linux::bridge::is_port;
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink};
 use weave_types::name::PeerName;
 use weave_types::paths::Paths;
 
-/// Name of a file in the data directory that contains the peer name of a host with an address ring. `weave reset`
-/// removes all files whose names begin with `weave`.
+/// Name of a file in the data directory that contains the peer name of a host with an address ring.
+/// `weave reset` removes all files whose names begin with `weave`.
 const MEMBER_FILE: &str = "weave.member";
 /// Names of [`peers_file`] with and without encryption.
 const PEERS_FILE: &str = "weave-peers.json";
@@ -45,7 +46,8 @@ impl PreviousInstallation {
             return found(None, "it has had peers");
         }
 
-        // `weave reset` keeps the interfaces of Docker networks, but they are then not ports of a bridge.
+        // `weave reset` keeps the interfaces of Docker networks, but they are then not ports of a
+        // bridge.
         let is_attached = nl.links().await?.iter().any(|link: &Link| {
             is_port(&link.name) && link.master.is_some() && link.identity().is_some()
         });
@@ -69,15 +71,16 @@ impl PreviousInstallation {
 ///
 /// # Errors
 /// If the interfaces cannot be listed.
-pub async fn history(paths: &Paths, nl: &Netlink) -> Result<History, NetError> {
+pub async fn history(paths: &Paths, nl: &Netlink) -> Result<HostHistory, NetError> {
     Ok(match PreviousInstallation::find(paths, nl).await? {
-        Some(_) => History::HasRun,
-        None => History::Fresh,
+        Some(_) => HostHistory::HasRun,
+        None => HostHistory::Fresh,
     })
 }
 
-/// Returns the file with a copy of the remembered peers. Like running containers, it lasts until the next boot. Peers
-/// that have joined without a password are kept apart, because they must not be dialled with one.
+/// Returns the file with a copy of the remembered peers. Like running containers, it lasts until
+/// the next boot. Peers that have joined without a password are kept apart, because they must not
+/// be dialled with one.
 pub(crate) fn peers_file(paths: &Paths, is_encrypted: bool) -> PathBuf {
     paths.run_dir.join(if is_encrypted {
         PEERS_FILE
@@ -108,7 +111,7 @@ pub(crate) fn write_member_file(data_dir: &Path, name: PeerName) -> std::io::Res
 #[allow(clippy::unwrap_used)]
 mod tests {
     use weave_linux::Netns;
-    use weave_linux::identity::Identity;
+    use weave_linux::identity::PortIdentity;
     use weave_testkit::{in_new_netns, run};
 
     use super::*;
@@ -131,7 +134,7 @@ mod tests {
         ip("link add vethwepl1 type veth peer name x").await;
         assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
         let port = nl.link("vethwepl1").await.unwrap();
-        let identity = Identity::new([2, 0, 0, 0, 0, 1], []);
+        let identity = PortIdentity::new([2, 0, 0, 0, 0, 1], []);
         identity.write(&nl, port.index).await.unwrap();
         // State after `weave reset` on a host with a Docker network.
         assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);

@@ -1,27 +1,28 @@
-//! Start of the interfaces of containers (`weave-endpoints`), and of the adapters of their runtimes.
+//! Start of the interfaces of containers (`weave-endpoints`), and of the adapters of their
+//! runtimes.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 use tokio::task::JoinSet;
 use weave_cni::execute::Cni;
-use weave_docker::service::{Prepared, Running};
+use weave_docker::service::{PreparedDockerServices, RunningDockerServices};
 use weave_endpoints::control::ControlPlane;
-use weave_endpoints::{Endpoints, Settings};
+use weave_endpoints::{EndpointSettings, Endpoints};
 
 use crate::options::LaunchOptions;
 
 /// Interfaces of containers, and the adapters of their runtimes.
-pub(crate) struct Containers {
+pub(crate) struct ContainerAdapters {
     pub(crate) endpoints: Endpoints,
     pub(crate) cni: Cni,
-    docker: Prepared,
-    dns: Option<weave_dns_server::server::Handle>,
+    docker: PreparedDockerServices,
+    dns: Option<weave_dns_server::server::DnsServerHandle>,
 }
 
 /// Returns the launch options that concern Docker.
-pub(crate) fn docker_settings(options: &LaunchOptions) -> weave_docker::service::Settings {
-    weave_docker::service::Settings {
+pub(crate) fn docker_settings(options: &LaunchOptions) -> weave_docker::service::DockerSettings {
+    weave_docker::service::DockerSettings {
         api: options.docker_api.clone(),
         plugin: options.plugin.clone(),
         proxy: options.proxy.clone(),
@@ -32,15 +33,16 @@ pub(crate) fn docker_settings(options: &LaunchOptions) -> weave_docker::service:
     }
 }
 
-impl Containers {
-    /// Starts with the records that an earlier daemon has `saved`. Requests wait for [`Self::start`].
+impl ContainerAdapters {
+    /// Starts with the records that an earlier daemon has `saved`. Requests wait for
+    /// [`Self::start`].
     pub(crate) fn new(
         options: &LaunchOptions,
         control: ControlPlane,
         saved: BTreeMap<String, Value>,
-        docker: Prepared,
+        docker: PreparedDockerServices,
     ) -> Self {
-        let settings = Settings {
+        let settings = EndpointSettings {
             bridge: options.config.weave_bridge.clone(),
             default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),
             ipv6: options.ipv6(),
@@ -63,7 +65,7 @@ impl Containers {
     }
 
     /// Starts all tasks, once the loop answers requests. Those in the set end when it is dropped.
-    pub(crate) async fn start(self) -> anyhow::Result<(Running, JoinSet<()>)> {
+    pub(crate) async fn start(self) -> anyhow::Result<(RunningDockerServices, JoinSet<()>)> {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.endpoints.clone().run());
         tasks.spawn(self.cni.clone().collect_gateways());

@@ -1,5 +1,5 @@
-//! The credentials of a host between its runs (control.md 10): its key, the roster and its invitations. Like the password,
-//! they have a complete copy in each of several directories.
+//! The credentials of a host between its runs (control.md 10): its key, the roster and its
+//! invitations. Like the password, they have a complete copy in each of several directories.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -56,8 +56,9 @@ pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Resul
     result
 }
 
-/// Returns the peer name to which a new key is bound: the given one, the one of an earlier launch, or a random one. The
-/// machine's IDs would give a clone, and a host that was reset, the name of a member.
+/// Returns the peer name to which a new key is bound: the given one, the one of an earlier launch,
+/// or a random one. The machine's IDs would give a clone, and a host that was reset, the name of a
+/// member.
 ///
 /// # Errors
 /// Fails if the saved state cannot be read.
@@ -72,7 +73,8 @@ pub fn name_for_new_key(options: &LaunchOptions) -> anyhow::Result<PeerName> {
 /// Returns the key with which the daemon starts.
 ///
 /// # Errors
-/// Fails if the host has had a key and lost it. It would otherwise accept the password again, or everybody.
+/// Fails if the host has had a key and lost it. It would otherwise accept the password again, or
+/// everybody.
 pub(crate) fn at_start(
     options: &LaunchOptions,
     store: &Store,

@@ -1,8 +1,9 @@
-//! List of what the user has set up on this host, and no other host can restore: services, exposed subnets, and the names
-//! of `dns-add`. It is kept outside the store, so that it can say what was lost with the store, or what `reset` deletes.
+//! List of what the user has set up on this host, and no other host can restore: services, exposed
+//! subnets, and the names of `dns-add`. It is kept outside the store, so that it can say what was
+//! lost with the store, or what `reset` deletes.
 //!
-//! Each new list gets the next version, which is saved in the store first. A store with a lower version than the list has
-//! therefore been deleted, or replaced by a backup.
+//! Each new list gets the next version, which is saved in the store first. A store with a lower
+//! version than the list has therefore been deleted, or replaced by a backup.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -102,15 +103,16 @@ fn describe_name(name: &str, owner: &str) -> String {
 }
 
 /// Keeps the list current, and knows what was lost before this start.
-pub(crate) struct Keeper {
+pub(crate) struct InventoryKeeper {
     store: Arc<Store>,
     paths: Paths,
     lost: watch::Sender<BTreeSet<String>>,
-    /// Held during an update: the final update at shutdown may run at the same time as one of the background task.
+    /// Held during an update: the final update at shutdown may run at the same time as one of the
+    /// background task.
     updating: Mutex<()>,
 }
 
-impl Keeper {
+impl InventoryKeeper {
     /// Compares the list with the store, and logs what is lost.
     pub(crate) fn new(store: &Arc<Store>, paths: &Paths) -> Result<Arc<Self>, StoreError> {
         let listed = Inventory::read(paths);

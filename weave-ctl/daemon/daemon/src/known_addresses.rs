@@ -9,7 +9,8 @@ use super::admission;
 /// Maximum number of addresses; the least recently confirmed ones are removed first.
 const MAX_ADDRESSES: usize = 8192;
 
-/// Addresses of current and former peers. The node adds them; the task that accepts connections reads them.
+/// Addresses of current and former peers. The node adds them; the task that accepts connections
+/// reads them.
 #[derive(Debug, Default)]
 pub(crate) struct KnownAddresses(Mutex<AddressTable>);
 

@@ -1,5 +1,5 @@
-//! Tasks of the daemon on a Kubernetes node: sets up the bridge, and watches nodes and network policies
-//! (control.md 5.6).
+//! Tasks of the daemon on a Kubernetes node: sets up the bridge, and watches nodes and network
+//! policies (control.md 5.6).
 
 mod bridge;
 mod health;
@@ -14,37 +14,38 @@ use futures_util::future::OptionFuture;
 use nix::sys::signal::{Signal, raise};
 use tokio::sync::{mpsc, oneshot, watch};
 use weave_api::http::Readiness;
-use weave_compat::http::Status;
+use weave_compat::http::StatusSource;
 use weave_endpoints::Endpoints;
 use weave_kube::agent::{self, RingIsLost};
-use weave_kube::api::Api;
-use weave_kube::settings::Settings;
+use weave_kube::api::KubeApi;
+use weave_kube::settings::KubeSettings;
 use weave_linux::gateway::Use;
 use weave_mesh::crypto::Password;
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_node::policy::PolicyInput;
 use weave_node_handle::NodeHandle;
-use weave_policy::kubernetes::Update;
+use weave_policy::kubernetes::ClusterUpdate;
 use weave_reconciler::HostHandle;
 
 /// Delay before a failed step is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// What the tasks need of the daemon.
-pub(super) struct Parts {
-    pub(super) settings: Settings,
+pub(super) struct KubeTaskContext {
+    pub(super) settings: KubeSettings,
     pub(super) node: NodeHandle,
     pub(super) host: HostHandle,
     pub(super) endpoints: Endpoints,
-    pub(super) status: Status,
+    pub(super) status: StatusSource,
     pub(super) readiness: watch::Sender<Readiness>,
-    /// If the password follows the cluster's Secret: the one in use, and the queue that restarts the daemon with a first one.
+    /// If the password follows the cluster's Secret: the one in use, and the queue that restarts
+    /// the daemon with a first one.
     pub(super) secret: Option<(Option<Password>, mpsc::Sender<Password>)>,
 }
 
 /// Runs until the daemon stops.
-pub(super) async fn run(parts: Parts) {
-    let Parts {
+pub(super) async fn run(parts: KubeTaskContext) {
+    let KubeTaskContext {
         settings,
         node,
         host,
@@ -57,7 +58,7 @@ pub(super) async fn run(parts: Parts) {
         return;
     }
 
-    let api = retry("create a Kubernetes API client", Api::new).await;
+    let api = retry("create a Kubernetes API client", KubeApi::new).await;
     let (set_ready, ready) = oneshot::channel();
 
     let bridge = async {
@@ -76,7 +77,7 @@ pub(super) async fn run(parts: Parts) {
             .collect();
         let _ = set_ready.send(addresses.join(","));
 
-        let takeover = weave_net::Takeover {
+        let takeover = weave_net::NpcTakeover {
             node: &node,
             host: &host,
             status: &status,
@@ -109,8 +110,9 @@ pub(super) async fn run(parts: Parts) {
         while settings.policies
             && let Some((kind, change)) = changes.next().await
         {
-            let update = tokio::task::block_in_place(|| Update::new(kind, &change));
-            node.tell(Input::Policy(PolicyInput::Cluster(update))).await;
+            let update = tokio::task::block_in_place(|| ClusterUpdate::new(kind, &change));
+            node.tell(NodeInput::Policy(PolicyInput::Cluster(update)))
+                .await;
         }
     };
 

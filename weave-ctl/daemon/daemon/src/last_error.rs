@@ -1,5 +1,5 @@
-//! The daemon's latest error or panic, kept in the run directory for `weave doctor`. It does not depend on where the log
-//! goes, or on its format.
+//! The daemon's latest error or panic, kept in the run directory for `weave doctor`. It does not
+//! depend on where the log goes, or on its format.
 
 use std::fs;
 use std::path::Path;

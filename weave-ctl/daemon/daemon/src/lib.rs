@@ -1,5 +1,5 @@
-//! The daemon: the loop that connects the node to sockets, timers and the disk, and the order in which all parts start
-//! and stop.
+//! The daemon: the loop that connects the node to sockets, timers and the disk, and the order in
+//! which all parts start and stop.
 
 mod admission;
 mod attachments;

@@ -1,18 +1,20 @@
-//! Limits of the log: how often an identical line is repeated, and how many lines one log statement writes. The second
-//! limit holds however the addresses and texts in the lines vary, and lets no flood hide the lines of other statements.
+//! Limits of the log: how often an identical line is repeated, and how many lines one log statement
+//! writes. The second limit holds however the addresses and texts in the lines vary, and lets no
+//! flood hide the lines of other statements.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 
 /// Lines of a statement that anybody can trigger.
-pub(crate) const STRANGER_RATE: Rate = Rate {
+pub(crate) const STRANGER_RATE: RefillRate = RefillRate {
     burst: 20,
     every: Duration::from_secs(300),
 };
-/// Lines of any other statement. The burst has room for a line about each connection or container of a host.
-pub(crate) const RATE: Rate = Rate {
+/// Lines of any other statement. The burst has room for a line about each connection or container
+/// of a host.
+pub(crate) const RATE: RefillRate = RefillRate {
     burst: 300,
     every: Duration::from_secs(10),
 };
@@ -29,8 +31,9 @@ impl LogLimiter {
     /// Number of times that a line is always logged.
     pub(crate) const ALWAYS_LOGGED: u64 = 3;
 
-    /// Counts a line. Returns the count if the line is to be logged: beyond [`LogLimiter::ALWAYS_LOGGED`] that is the
-    /// 4th, 8th, 16th time and so on. `now` is a monotonic time.
+    /// Counts a line. Returns the count if the line is to be logged: beyond
+    /// [`LogLimiter::ALWAYS_LOGGED`] that is the 4th, 8th, 16th time and so on. `now` is a
+    /// monotonic time.
     pub(crate) fn count(&mut self, now: Duration, line: &str) -> Option<u64> {
         let (count, latest) = self.0.get(line).copied().unwrap_or_default();
         let is_old = now.saturating_sub(latest) >= FORGET_AFTER;
@@ -50,14 +53,15 @@ impl LogLimiter {
 
 /// Lines that one log statement may still write.
 #[derive(Debug, Default)]
-pub(crate) struct Budget {
+pub(crate) struct LogBudget {
     bucket: TokenBucket,
     suppressed: u64,
 }
 
-impl Budget {
-    /// Counts a line. If it is to be logged, returns the number of lines that were suppressed since the last one.
-    pub(crate) fn take(&mut self, now: Duration, rate: Rate) -> Option<u64> {
+impl LogBudget {
+    /// Counts a line. If it is to be logged, returns the number of lines that were suppressed since
+    /// the last one.
+    pub(crate) fn take(&mut self, now: Duration, rate: RefillRate) -> Option<u64> {
         if self.bucket.take(now, rate) {
             return Some(std::mem::take(&mut self.suppressed));
         }
@@ -72,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_flood_for_a_day_leaves_few_lines_and_is_counted() {
-        let mut budget = Budget::default();
+        let mut budget = LogBudget::default();
         let seconds = (0..=86_400).map(Duration::from_secs);
         let logged = Vec::from_iter(seconds.filter_map(|now| budget.take(now, STRANGER_RATE)));
         assert_eq!(logged.len(), 308);

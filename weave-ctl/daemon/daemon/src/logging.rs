@@ -1,4 +1,5 @@
-//! The log: Weave Net's lines, `INFO: 2026/01/31 12:00:00.000000 message` (cli.md 5), or one JSON object per line.
+//! The log: Weave Net's lines, `INFO: 2026/01/31 12:00:00.000000 message` (cli.md 5), or one JSON
+//! object per line.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -22,12 +23,13 @@ use weave_mesh::sanitize::{STRANGER, printable};
 use weave_node::RequestError;
 use weave_types::calendar;
 
-use super::log_limit::{Budget, LogLimiter, RATE, STRANGER_RATE};
+use super::log_limit::{LogBudget, LogLimiter, RATE, STRANGER_RATE};
 
 /// Maximum length of a message, in bytes.
 const MAX_LENGTH: usize = 2048;
 
-/// Formatter that suppresses frequent lines, so that they do not fill the disk. Debug lines are never suppressed.
+/// Formatter that suppresses frequent lines, so that they do not fill the disk. Debug lines are
+/// never suppressed.
 struct LineFormatter {
     format: LogFormat,
     /// Whether each line begins with its priority, which the journal removes.
@@ -36,7 +38,7 @@ struct LineFormatter {
     run_dir: Option<PathBuf>,
     limiter: Mutex<LogLimiter>,
     /// Budget of each log statement of the program.
-    budgets: Mutex<HashMap<Identifier, Budget>>,
+    budgets: Mutex<HashMap<Identifier, LogBudget>>,
     started: Instant,
 }
 
@@ -84,11 +86,12 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let mut fields = Fields::default();
+        let mut fields = LogFields::default();
         event.record(&mut fields);
         let severity = fields.severity(*event.metadata().level());
 
-        // The priorities are those of sd-daemon(3). Debug lines keep the default, as a journal may discard lower ones.
+        // The priorities are those of sd-daemon(3). Debug lines keep the default, as a journal may
+        // discard lower ones.
         let (level, priority) = match severity {
             tracing::Level::ERROR => ("ERRO", "<3>"),
             tracing::Level::WARN => ("WARN", "<4>"),
@@ -96,7 +99,7 @@ where
             tracing::Level::DEBUG | tracing::Level::TRACE => ("DEBU", ""),
         };
 
-        let Fields(mut fields) = fields;
+        let LogFields(mut fields) = fields;
         let message = fields
             .remove("message")
             .as_ref()
@@ -108,7 +111,7 @@ where
             spans.insert(0, span.name());
             for (name, value) in span
                 .extensions()
-                .get::<Fields>()
+                .get::<LogFields>()
                 .into_iter()
                 .flat_map(|fields| &fields.0)
             {
@@ -173,11 +176,11 @@ fn plain(value: &Value) -> String {
 
 /// Fields of an event or a span.
 #[derive(Default)]
-struct Fields(Map<String, Value>);
+struct LogFields(Map<String, Value>);
 
-impl Fields {
-    /// Returns the level of an event with these fields. The daemon's end can cut off any request, which is no reason for
-    /// a warning.
+impl LogFields {
+    /// Returns the level of an event with these fields. The daemon's end can cut off any request,
+    /// which is no reason for a warning.
     fn severity(&self, level: tracing::Level) -> tracing::Level {
         let error = self
             .0
@@ -191,7 +194,7 @@ impl Fields {
     }
 }
 
-impl Visit for Fields {
+impl Visit for LogFields {
     fn record_str(&mut self, field: &Field, value: &str) {
         // Keeps each event on one line, even if a peer sent a text with line breaks.
         let mut text = printable(value.replace(['\n', '\r'], " | ").as_bytes()).into_owned();
@@ -212,12 +215,12 @@ impl Visit for Fields {
     }
 }
 
-/// Keeps the [`Fields`] of each span for the events inside it.
+/// Keeps the [`LogFields`] of each span for the events inside it.
 struct SpanFields;
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanFields {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        let mut fields = Fields::default();
+        let mut fields = LogFields::default();
         attributes.record(&mut fields);
         if let Some(span) = context.span(id) {
             span.extensions_mut().insert(fields);
@@ -225,7 +228,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanFields {
     }
 }
 
-/// Child processes inherit `JOURNAL_STREAM` even if their output is redirected, so it names the stream: systemd.exec(5).
+/// Child processes inherit `JOURNAL_STREAM` even if their output is redirected, so it names the
+/// stream: systemd.exec(5).
 fn is_stderr_the_journal() -> bool {
     let Ok(stderr) = nix::sys::stat::fstat(io::stderr()) else {
         return false;
@@ -278,7 +282,7 @@ mod tests {
                 Level::WARN,
             ),
         ] {
-            let fields = Fields(Map::from_iter([("error".to_owned(), error.into())]));
+            let fields = LogFields(Map::from_iter([("error".to_owned(), error.into())]));
             assert_eq!(fields.severity(level), expected);
         }
     }

@@ -1,5 +1,6 @@
-//! Warnings about launch options that name an address or a file which this host does not have. An address may appear
-//! later during boot, or may be mistyped. Also finds the options whose values cannot work on any host.
+//! Warnings about launch options that name an address or a file which this host does not have. An
+//! address may appear later during boot, or may be mistyped. Also finds the options whose values
+//! cannot work on any host.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_dns_server::server::PORT;
-pub use weave_docker::options::{PluginOptions, ProxyOptions, Run};
+pub use weave_docker::options::{ActivationMode, PluginOptions, ProxyOptions};
 use weave_ipam::mode::InitMode;
-use weave_linux::firewall::Traffic;
+use weave_linux::firewall::AcceptedTraffic;
 use weave_mesh::crypto::Password;
-pub use weave_reconciler::policy::Options as PolicyOptions;
+pub use weave_reconciler::policy::HostPolicyOptions as PolicyOptions;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
@@ -23,7 +23,8 @@ use crate::saved_password::SavedPassword;
 pub struct LaunchOptions {
     /// Options as the user has set them. Those that need no further parsing are only here.
     pub config: Arc<weave_config::Config>,
-    /// Reason why the configuration file is refused, if the daemon runs with its last valid content.
+    /// Reason why the configuration file is refused, if the daemon runs with its last valid
+    /// content.
     pub file_error: Option<String>,
     /// Peer name; `None` to derive it from the bridge or the machine (control.md 8.2).
     pub name: Option<PeerName>,
@@ -37,7 +38,8 @@ pub struct LaunchOptions {
     pub managed: bool,
     /// Identifier of the `weave launch` invocation, passed again at each restart.
     pub launch: Option<String>,
-    /// Whether a standby process holds the sockets, and answers Docker while the daemon is not running.
+    /// Whether a standby process holds the sockets, and answers Docker while the daemon is not
+    /// running.
     pub standby: bool,
     /// Use the password in the Secret of the Kubernetes cluster.
     pub follows_secret: bool,
@@ -46,7 +48,8 @@ pub struct LaunchOptions {
     /// Password that encrypts traffic between peers; never empty.
     /// The daemon takes it at its start, which leaves `None` here.
     pub password: Option<Password>,
-    /// Whether the host must have a key, or must not; `None` if it takes one when its cluster moves to keys.
+    /// Whether the host must have a key, or must not; `None` if it takes one when its cluster moves
+    /// to keys.
     pub host_key: Option<bool>,
     /// Location in which the password is kept for the next start.
     pub saved_password: SavedPassword,
@@ -59,7 +62,7 @@ pub struct LaunchOptions {
     /// Docker network plugins; `None` if disabled.
     pub plugin: Option<PluginOptions>,
     /// Settings of the Kubernetes node; `None` on other hosts.
-    pub kubernetes: Option<weave_kube::settings::Settings>,
+    pub kubernetes: Option<weave_kube::settings::KubeSettings>,
     /// Docker API proxy, and options for containers it attaches.
     pub proxy: ProxyOptions,
     pub log_level: tracing::level_filters::LevelFilter,
@@ -68,16 +71,17 @@ pub struct LaunchOptions {
 }
 
 impl LaunchOptions {
-    /// Returns the container traffic that the host's firewall must let pass, as far as the options determine it.
+    /// Returns the container traffic that the host's firewall must let pass, as far as the options
+    /// determine it.
     #[must_use]
-    pub fn traffic(&self) -> Traffic {
-        Traffic {
+    pub fn traffic(&self) -> AcceptedTraffic {
+        AcceptedTraffic {
             bridge: self.config.weave_bridge.clone(),
             dns: self
                 .dns
                 .as_ref()
                 .map(|dns| dns.listen.map_or(PORT, |listen| listen.port())),
-            ..Traffic::default()
+            ..AcceptedTraffic::default()
         }
     }
 
@@ -118,7 +122,8 @@ pub struct DnsOptions {
     pub domain: String,
     /// Listen address; `None` for the addresses that containers can reach.
     pub listen: Option<SocketAddrV4>,
-    /// Port of the server if it leaves port 53 to other programs. The daemon decides that at its start.
+    /// Port of the server if it leaves port 53 to other programs. The daemon decides that at its
+    /// start.
     pub redirected_port: Option<u16>,
     /// TTL of answers, in seconds.
     pub ttl: u32,

@@ -1,5 +1,5 @@
-//! Determines the peer name of this host from the options, saved state, the bridge, or the machine's IDs (wire.md 10.1,
-//! 12.24).
+//! Determines the peer name of this host from the options, saved state, the bridge, or the
+//! machine's IDs (wire.md 10.1, 12.24).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,12 +10,13 @@ use tracing::{info, warn};
 use weave_node::PeerIdentity;
 use weave_types::name::PeerName;
 
-/// Prefix of the hashed system IDs. It is that of Weave Net, so that a migrated host derives the same name.
+/// Prefix of the hashed system IDs. It is that of Weave Net, so that a migrated host derives the
+/// same name.
 const SALT: &[u8] = b"9oBJ0Jmip-";
 
 /// Sources of the peer name, by descending priority.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sources<'a> {
+pub(crate) struct PeerNameSources<'a> {
     /// Name given with `--name`.
     pub(crate) given: Option<PeerName>,
     /// Name saved by an earlier daemon.
@@ -36,9 +37,10 @@ pub(crate) enum IdentityError {
     Unreadable { path: PathBuf, source: io::Error },
 }
 
-/// Determines the peer name. The caller saves the name, so that changes of hardware or image do not change it.
+/// Determines the peer name. The caller saves the name, so that changes of hardware or image do not
+/// change it.
 pub(crate) fn peer_name(
-    sources: &Sources<'_>,
+    sources: &PeerNameSources<'_>,
     rng: &mut impl Rng,
 ) -> Result<PeerName, IdentityError> {
     if let Some(name) = sources.given.or(sources.persisted) {
@@ -59,7 +61,7 @@ pub(crate) fn peer_name(
 }
 
 /// Returns the content of machine-id followed by that of the system UUID.
-fn system_ids(sources: &Sources<'_>) -> Result<Vec<u8>, IdentityError> {
+fn system_ids(sources: &PeerNameSources<'_>) -> Result<Vec<u8>, IdentityError> {
     let mut data = read_first(
         sources.host_root,
         ["etc/machine-id", "var/lib/dbus/machine-id"],
@@ -117,8 +119,8 @@ mod tests {
         dir
     }
 
-    fn sources(root: &Path) -> Sources<'_> {
-        Sources {
+    fn sources(root: &Path) -> PeerNameSources<'_> {
+        PeerNameSources {
             given: None,
             persisted: None,
             bridge: None,
@@ -164,7 +166,8 @@ mod tests {
         let dir = root(&[("etc/machine-id", MACHINE)]);
         let mut rng = StdRng::seed_from_u64(1);
         let mut sources = sources(dir.path());
-        let mut name = |s: &Sources<'_>| peer_name(s, &mut rng).map(|n| n.to_string()).unwrap();
+        let mut name =
+            |s: &PeerNameSources<'_>| peer_name(s, &mut rng).map(|n| n.to_string()).unwrap();
         assert_eq!(name(&sources), "0a:39:ab:6e:42:c6");
         sources.bridge = Some([2, 0, 0, 0, 0, 1]);
         assert_eq!(name(&sources), "02:00:00:00:00:01");

@@ -1,4 +1,5 @@
-//! Report for `/report`, `/status` and `/metrics`: that of the node, to which each other part adds its own.
+//! Report for `/report`, `/status` and `/metrics`: that of the node, to which each other part adds
+//! its own.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,12 +8,12 @@ use nix::sys::resource::{Resource, getrlimit};
 use weave_api_types::{Notice, Report};
 use weave_dns_server::server::{PORT, REDIRECTED_PORT};
 use weave_linux::problems::{self, Problem};
-use weave_node::{Detail, RequestError};
+use weave_node::{ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 use weave_services::Services;
 
-use crate::inventory::Keeper;
+use crate::inventory::InventoryKeeper;
 use crate::option_warnings::absent_addresses;
 use crate::options::LaunchOptions;
 
@@ -22,16 +23,16 @@ pub(crate) struct Reporter {
     pub(crate) started: Instant,
     /// Number of consecutive starts after a crash.
     pub(crate) restarts: u32,
-    pub(crate) standby: crate::standby::Link,
+    pub(crate) standby: crate::standby::StandbyLink,
     pub(crate) watchdog: crate::watchdog::Watchdog,
     pub(crate) port_conflicts: crate::start::PortConflicts,
     pub(crate) node: NodeHandle,
     pub(crate) host: HostHandle,
-    pub(crate) inventory: Arc<Keeper>,
+    pub(crate) inventory: Arc<InventoryKeeper>,
     pub(crate) services: Services,
     pub(crate) endpoints: weave_endpoints::Endpoints,
-    pub(crate) docker: weave_docker::service::Status,
-    pub(crate) dns: Option<weave_dns_server::server::Handle>,
+    pub(crate) docker: weave_docker::service::DockerServiceStatus,
+    pub(crate) dns: Option<weave_dns_server::server::DnsServerHandle>,
 }
 
 impl Reporter {
@@ -55,7 +56,7 @@ impl Reporter {
         ))
     }
 
-    pub(crate) async fn report(&self, detail: Detail) -> Result<Report, RequestError> {
+    pub(crate) async fn report(&self, detail: ReportDetail) -> Result<Report, RequestError> {
         let mut report = self.host.complete(self.node.report(detail).await?).await?;
         report.services = self.services.status();
         self.docker.fill(&mut report);

@@ -1,5 +1,6 @@
-//! The store with which a host starts after `weave restore` (control.md 8.8). Whatever the host still knows is newer than the
-//! backup, and wins: the containers in the kernel, and its own store if that is intact.
+//! The store with which a host starts after `weave restore` (control.md 8.8). Whatever the host
+//! still knows is newer than the backup, and wins: the containers in the kernel, and its own store
+//! if that is intact.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,14 +9,14 @@ use serde::Deserialize as _;
 use weave_endpoints::Record;
 use weave_ipam::operations::EXPOSE;
 use weave_ipam::owned::OwnedRecord;
-use weave_ipam::persist::Persisted;
+use weave_ipam::persist::PersistedIpam;
 use weave_linux::bridge::is_port;
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink, expose};
 use weave_membership::roster::Credentials;
 use weave_mesh::address_book::KnownPeer;
 use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, RestoreHold, names};
-use weave_store::{Snapshot, StoreError, Stored, attached_key};
+use weave_store::{StoreError, StoreSnapshot, StoredState, attached_key};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::name::PeerName;
 
@@ -23,12 +24,12 @@ use crate::inventory::NO_CONTAINER;
 use crate::start::STOPPED;
 
 /// Container ports and bridge addresses that this host has now.
-pub struct Interfaces {
+pub struct PresentInterfaces {
     ports: Vec<Link>,
     on_bridge: Vec<Cidr>,
 }
 
-impl Interfaces {
+impl PresentInterfaces {
     /// Asks the kernel.
     ///
     /// # Errors
@@ -46,20 +47,21 @@ impl Interfaces {
     }
 }
 
-/// Returns the store of a restored host, which is on hold. `local` is the store that the host has now.
+/// Returns the store of a restored host, which is on hold. `local` is the store that the host has
+/// now.
 ///
 /// # Errors
 /// If a store has invalid values.
 pub fn merge(
-    mut backup: Snapshot,
-    local: Option<Snapshot>,
-    interfaces: &Interfaces,
+    mut backup: StoreSnapshot,
+    local: Option<StoreSnapshot>,
+    interfaces: &PresentInterfaces,
     credentials: Option<&Credentials>,
-) -> Result<Snapshot, StoreError> {
+) -> Result<StoreSnapshot, StoreError> {
     let old = backup.load()?;
     let mut taken = drop_ended_containers(&mut backup, &old, &interfaces.ports);
 
-    let mut current = Stored::default();
+    let mut current = StoredState::default();
     if let Some(local) = local {
         let stored = local.load()?;
         // A store without a ring may be the empty one of a start after the loss.
@@ -113,7 +115,8 @@ pub fn merge(
     }
 
     if let Some(mut identity) = current.identity.or(old.identity) {
-        // The daemon chooses a new one. With the old one, neighbours would take this host for a restart of an original that still runs.
+        // The daemon chooses a new one. With the old one, neighbours would take this host for a
+        // restart of an original that still runs.
         identity.instance = 0;
         backup
             .values
@@ -132,10 +135,15 @@ pub fn merge(
     Ok(backup)
 }
 
-/// Removes the records and names of the containers that have ended since the backup. Returns the addresses about which the
-/// backup is wrong: theirs, and those of later containers, which the daemon claims at its start. An ended container would
-/// otherwise release an address that a later one uses.
-fn drop_ended_containers(backup: &mut Snapshot, old: &Stored, ports: &[Link]) -> BTreeSet<IpAddr> {
+/// Removes the records and names of the containers that have ended since the backup. Returns the
+/// addresses about which the backup is wrong: theirs, and those of later containers, which the
+/// daemon claims at its start. An ended container would otherwise release an address that a later
+/// one uses.
+fn drop_ended_containers(
+    backup: &mut StoreSnapshot,
+    old: &StoredState,
+    ports: &[Link],
+) -> BTreeSet<IpAddr> {
     let addresses_of = |port: &Link| {
         port.identity()
             .map(|identity| identity.addrs)
@@ -163,13 +171,14 @@ fn drop_ended_containers(backup: &mut Snapshot, old: &Stored, ports: &[Link]) ->
     outdated
 }
 
-/// Returns the newer ring, with the addresses of the bridge and those of the backup that nobody has `taken` since.
+/// Returns the newer ring, with the addresses of the bridge and those of the backup that nobody has
+/// `taken` since.
 fn merge_addresses(
-    mut old: Option<Persisted>,
-    current: Option<Persisted>,
+    mut old: Option<PersistedIpam>,
+    current: Option<PersistedIpam>,
     taken: &BTreeSet<IpAddr>,
     on_bridge: &[Cidr],
-) -> Option<Persisted> {
+) -> Option<PersistedIpam> {
     let old_records = old
         .as_mut()
         .map(|old| std::mem::take(&mut old.owned))
@@ -206,7 +215,7 @@ fn merge_addresses(
     Some(state)
 }
 
-fn remembered_peers(store: &Snapshot) -> BTreeSet<PeerName> {
+fn remembered_peers(store: &StoreSnapshot) -> BTreeSet<PeerName> {
     let peers = store
         .values
         .get(KNOWN_PEERS_KEY)

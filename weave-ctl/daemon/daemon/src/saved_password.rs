@@ -1,5 +1,5 @@
-//! The password of a host between its runs (control.md 8.3). Each directory holds a complete copy, so that the loss of
-//! one does not open the host.
+//! The password of a host between its runs (control.md 8.3). Each directory holds a complete copy,
+//! so that the loss of one does not open the host.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,8 @@ impl SavedPassword {
         })
     }
 
-    /// Returns the passwords of a daemon that starts with `current`. An unfinished change to that password continues.
+    /// Returns the passwords of a daemon that starts with `current`. An unfinished change to that
+    /// password continues.
     #[must_use]
     pub fn starting_with(&self, current: Password) -> Passwords {
         let saved = self.load().filter(|saved| saved.current == current);
@@ -38,7 +39,8 @@ impl SavedPassword {
         Passwords { current, previous }
     }
 
-    /// Returns a file which shows that this host has had a password, even if it is empty or cannot be read.
+    /// Returns a file which shows that this host has had a password, even if it is empty or cannot
+    /// be read.
     #[must_use]
     pub fn evidence(&self) -> Option<PathBuf> {
         self.files().find(|file| file.symlink_metadata().is_ok())

@@ -12,7 +12,7 @@ use crate::saved_password::SavedPassword;
 use crate::{data_loss, host_key};
 
 /// Places in which the node's state is kept.
-pub(crate) struct Storage {
+pub(crate) struct NodeStorage {
     pub(crate) store: Arc<Store>,
     pub(crate) password: SavedPassword,
     pub(crate) data_dir: PathBuf,
@@ -20,7 +20,7 @@ pub(crate) struct Storage {
     pub(crate) peers_file: PathBuf,
 }
 
-impl Storage {
+impl NodeStorage {
     fn save(&self, save: &Save) -> anyhow::Result<()> {
         match save {
             Save::Addresses(changes) => self.store.save_ipam(changes)?,
@@ -65,14 +65,15 @@ fn fail_with(why: Option<String>) -> anyhow::Result<()> {
     why.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
 }
 
-/// Handle of the thread, which ends when this is dropped. The node limits the number of saves in progress.
+/// Handle of the thread, which ends when this is dropped. The node limits the number of saves in
+/// progress.
 pub(crate) struct Saver {
     saves: mpsc::Sender<Save>,
     results: async_mpsc::UnboundedReceiver<anyhow::Result<Result<(), SaveFailure>>>,
 }
 
 impl Saver {
-    pub(crate) fn start(storage: Storage) -> anyhow::Result<Self> {
+    pub(crate) fn start(storage: NodeStorage) -> anyhow::Result<Self> {
         let (saves, queue) = mpsc::channel();
         let (done, results) = async_mpsc::unbounded_channel();
 

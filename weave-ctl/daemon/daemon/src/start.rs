@@ -1,6 +1,10 @@
-//! Start and stop of the daemon. Steps that may fail come first; changes to the host are undone if a later step fails.
+//! Start and stop of the daemon. Steps that may fail come first; changes to the host are undone if
+//! a later step fails.
 //!
-//! `run` sets up the process, and calls `run_once` for each life of the daemon, because a new peer name or a first password restarts it within the same process. `run_once` loads the saved state, opens sockets and devices, starts all tasks, waits for a reason to end, and stops the tasks in order.
+//! `run` sets up the process, and calls `run_once` for each life of the daemon, because a new peer
+//! name or a first password restarts it within the same process. `run_once` loads the saved state,
+//! opens sockets and devices, starts all tasks, waits for a reason to end, and stops the tasks in
+//! order.
 
 mod listeners;
 mod saved_state;
@@ -18,9 +22,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weave_api::http;
-use weave_api::launched::Launched;
-use weave_compat::http::Status;
-use weave_dns_server::server::Server;
+use weave_api::launched::LaunchedOptions;
+use weave_compat::http::StatusSource;
+use weave_dns_server::server::DnsServer;
 use weave_endpoints::control::ControlPlane;
 use weave_inspect::Inspector;
 use weave_linux::Netlink;
@@ -28,7 +32,7 @@ use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
 use weave_node::{HostKey, Node};
 use weave_node_handle::NodeHandle;
-use weave_reconciler::{Guarded, HostHandle};
+use weave_reconciler::{GuardedHost, HostHandle};
 use weave_services::Services;
 use weave_store::Store;
 
@@ -40,27 +44,28 @@ pub use saved_state::{STOP_FILE, check_options};
 
 use crate::connections::Connections;
 use crate::daemon::{Daemon, ExitReason, time_since};
-use crate::endpoints::{Containers, docker_settings};
+use crate::endpoints::{ContainerAdapters, docker_settings};
 use crate::option_warnings::{absent_addresses, absent_resolv_conf};
 use crate::options::LaunchOptions;
 use crate::report::Reporter;
-use crate::saver::Storage;
-use crate::standby::Link;
+use crate::saver::NodeStorage;
+use crate::standby::StandbyLink;
 use crate::watchdog::Watchdog;
 
 /// Limit of open files for this process.
 const MAX_OPEN_FILES: u64 = 65_536;
-/// Lowest limit with which the daemon starts. With much less, BPF programs do not load, and containers have no policy.
+/// Lowest limit with which the daemon starts. With much less, BPF programs do not load, and
+/// containers have no policy.
 const MIN_OPEN_FILES: u64 = 1024;
 /// Time for which an ephemeral host tries to give up its lease when it stops.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but the kernel keeps
-/// forwarding all traffic.
+/// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but
+/// the kernel keeps forwarding all traffic.
 ///
 /// # Errors
-/// If the daemon cannot start, for example because a port is in use, the store is damaged, or the options
-/// contradict the saved state; or if its loop or a task that manages the host fails later.
+/// If the daemon cannot start, for example because a port is in use, the store is damaged, or the
+/// options contradict the saved state; or if its loop or a task that manages the host fails later.
 pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     crate::logging::init(
         options.log_level,
@@ -88,8 +93,8 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
     let is_supervised = is_service || options.launch.is_some();
     let ended = runtime.block_on(async {
-        let mut signals = Signals::new(&options)?;
-        let (standby, connect) = Link::new(options.paths.clone(), is_supervised);
+        let mut signals = SignalHandlers::new(&options)?;
+        let (standby, connect) = StandbyLink::new(options.paths.clone(), is_supervised);
         let watchdog = Watchdog::start(standby.clone())?;
         if options.standby {
             watchdog
@@ -104,7 +109,8 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         )?);
         let mut passwords = take_passwords(&mut options);
 
-        // A new peer name or a first password ends the daemon, and starts another one in this process.
+        // A new peer name or a first password ends the daemon, and starts another one in this
+        // process.
         loop {
             let daemon = run_once(
                 options.clone(),
@@ -137,8 +143,8 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     // A blocked name lookup may keep a thread busy.
     runtime.shutdown_timeout(Duration::from_millis(100));
 
-    // `weave stop` sends SIGINT. After SIGTERM, the supervisor or systemd must see that signal as the cause of the end:
-    // they then restart the daemon, unless they are stopping it themselves.
+    // `weave stop` sends SIGINT. After SIGTERM, the supervisor or systemd must see that signal as
+    // the cause of the end: they then restart the daemon, unless they are stopping it themselves.
     if ended? {
         // SAFETY: the default action runs no code of this process.
         unsafe {
@@ -149,8 +155,9 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Takes the password out of the options, because it may change at run time, and saves it for the next start. Without
-/// one, the saved password is removed: `launch` has made sure that the user wants this.
+/// Takes the password out of the options, because it may change at run time, and saves it for the
+/// next start. Without one, the saved password is removed: `launch` has made sure that the user
+/// wants this.
 fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
     let saved = &options.saved_password;
     let given = options.password.take();
@@ -190,11 +197,12 @@ pub fn raise_file_limit() -> anyhow::Result<()> {
 }
 
 /// Signal handlers, registered once so that no signal is lost.
-struct Signals {
+struct SignalHandlers {
     hand_over: Signal,
     interrupt: Signal,
     terminate: Signal,
-    /// Meaning of SIGTERM. Kubernetes sends it for every update, during which the pods keep running.
+    /// Meaning of SIGTERM. Kubernetes sends it for every update, during which the pods keep
+    /// running.
     sigterm_reason: ExitReason,
     /// Whether SIGTERM has been received.
     is_terminated: bool,
@@ -204,7 +212,7 @@ struct Signals {
     first_password: Option<Password>,
 }
 
-impl Signals {
+impl SignalHandlers {
     fn new(options: &LaunchOptions) -> anyhow::Result<Self> {
         Ok(Self {
             hand_over: signal(SignalKind::user_defined1())?,
@@ -237,18 +245,19 @@ impl Signals {
 }
 
 /// Sockets and devices of the daemon, whose creation may fail.
-struct Resources {
+struct DaemonResources {
     listeners: Listeners,
-    docker: weave_docker::service::Prepared,
-    host: weave_reconciler::Prepared,
-    dns: Option<Server>,
+    docker: weave_docker::service::PreparedDockerServices,
+    host: weave_reconciler::PreparedHost,
+    dns: Option<DnsServer>,
 }
 
-impl Resources {
-    /// Opens all resources. If that fails on a host without a weave bridge, the host is left as it was.
+impl DaemonResources {
+    /// Opens all resources. If that fails on a host without a weave bridge, the host is left as it
+    /// was.
     async fn open(
         options: &LaunchOptions,
-        guarded: &Guarded,
+        guarded: &GuardedHost,
         node: &NodeHandle,
         store: &Arc<Store>,
         saved: &SavedState,
@@ -257,9 +266,12 @@ impl Resources {
         let mut has_devices = false;
         let opened = async {
             let listeners = Listeners::open(options, port_conflicts).await?;
-            let mut docker = weave_docker::service::Prepared::new(docker_settings(options)).await?;
+            let mut docker =
+                weave_docker::service::PreparedDockerServices::new(docker_settings(options))
+                    .await?;
 
-            // Docker disables a managed plugin whose socket is late, and loading BPF takes long on a busy host.
+            // Docker disables a managed plugin whose socket is late, and loading BPF takes long on
+            // a busy host.
             if options.config.plugin_v2 {
                 docker.listen()?;
             }
@@ -289,19 +301,20 @@ impl Resources {
     }
 }
 
-/// Runs one daemon, from its options to its end. `passwords` are updated with the changes that it has made.
+/// Runs one daemon, from its options to its end. `passwords` are updated with the changes that it
+/// has made.
 async fn run_once(
     mut options: LaunchOptions,
     passwords: &mut Option<Passwords>,
     store: &Arc<Store>,
-    signals: &mut Signals,
-    standby: &Link,
+    signals: &mut SignalHandlers,
+    standby: &StandbyLink,
     watchdog: &Watchdog,
 ) -> anyhow::Result<ExitReason> {
     tracing::info!("weave  {}", weave_types::VERSION);
     // A full disk must not prevent the start, so failed writes are delayed instead of refused.
     store.set_strict(false);
-    write_launch_file(&options.paths.run_dir, Launched::begin);
+    write_launch_file(&options.paths.run_dir, LaunchedOptions::begin);
 
     let nl = Netlink::current().await?.with_link_table().await?;
     let bridge = nl.find_link(&options.config.weave_bridge).await?;
@@ -335,16 +348,16 @@ async fn run_once(
     let port_conflicts = PortConflicts::default();
     let mut config = settings::host(&options, saved.identity.name, is_encrypted);
     config.udp_port_user = port_conflicts.check_udp(options.config.port);
-    let guarded = Guarded::new(config, nl, bridge).await;
-    let Resources {
+    let guarded = GuardedHost::new(config, nl, bridge).await;
+    let DaemonResources {
         listeners,
         docker,
         host: prepared,
         dns,
-    } = Resources::open(&options, &guarded, &handle, store, &saved, &port_conflicts).await?;
+    } = DaemonResources::open(&options, &guarded, &handle, store, &saved, &port_conflicts).await?;
 
     let host = prepared.handle().clone();
-    let dns_handle = dns.as_ref().map(Server::handle);
+    let dns_handle = dns.as_ref().map(DnsServer::handle);
     if let Some(ipam) = &mut options.ipam {
         ipam.ipv6 = host.config().ipv6;
     }
@@ -365,7 +378,7 @@ async fn run_once(
         store: Arc::clone(store),
         dns: dns_handle.clone(),
     };
-    let containers = Containers::new(&options, control, saved.stored.attached, docker);
+    let containers = ContainerAdapters::new(&options, control, saved.stored.attached, docker);
 
     // The node learns the state of the host before anything else.
     let endpoints = containers.endpoints.clone();
@@ -399,7 +412,7 @@ async fn run_once(
     };
     tasks.spawn(connections.accept(listeners.mesh, udp));
 
-    let storage = Storage {
+    let storage = NodeStorage {
         store: Arc::clone(store),
         password: options.saved_password.clone(),
         data_dir: options.paths.data_dir.clone(),
@@ -422,7 +435,7 @@ async fn run_once(
     );
     tasks.spawn(task);
 
-    let inventory = crate::inventory::Keeper::new(store, &options.paths)?;
+    let inventory = crate::inventory::InventoryKeeper::new(store, &options.paths)?;
     tasks.spawn(Arc::clone(&inventory).run());
     let reporter = Reporter {
         inventory: Arc::clone(&inventory),
@@ -456,7 +469,7 @@ async fn run_once(
         let password = passwords
             .as_ref()
             .map(|passwords| passwords.current.clone());
-        tasks.spawn(crate::kubernetes::run(crate::kubernetes::Parts {
+        tasks.spawn(crate::kubernetes::run(crate::kubernetes::KubeTaskContext {
             settings,
             node: handle.clone(),
             host: host.clone(),
@@ -469,7 +482,7 @@ async fn run_once(
         }));
     }
 
-    let launched = Launched {
+    let launched = LaunchedOptions {
         bridge: options.config.weave_bridge.clone(),
         http_addr: Some(options.config.http_addr.clone()),
     };
@@ -540,7 +553,8 @@ async fn run_once(
     host_stopped.map(|()| reason)
 }
 
-/// Gives up the addresses of an ephemeral host, and asks the admin to remove the host. If that fails, the host is removed once it has been absent for long enough.
+/// Gives up the addresses of an ephemeral host, and asks the admin to remove the host. If that
+/// fails, the host is removed once it has been absent for long enough.
 async fn leave(host: &HostHandle, node: &NodeHandle) {
     let left = async {
         host.give_up_lease().await?;
@@ -557,10 +571,10 @@ async fn leave(host: &HostHandle, node: &NodeHandle) {
 fn serve_http(
     listeners: [Vec<Pending<weave_http::Listener>>; 4],
     (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
-    containers: &Containers,
+    containers: &ContainerAdapters,
     stopped: &watch::Receiver<Option<ExitReason>>,
     (tasks, is_encrypted): (&mut JoinSet<()>, bool),
-) -> (Status, JoinSet<()>) {
+) -> (StatusSource, JoinSet<()>) {
     let control = settings::control(&reporter.options, &reporter.node, reporter.dns.clone());
     let reporter = Arc::new(reporter);
     let parts = Arc::clone(&reporter);
@@ -568,14 +582,14 @@ fn serve_http(
         let reporter = Arc::clone(&reporter);
         async move { reporter.report(detail).await }.boxed()
     };
-    let status = Status {
+    let status = StatusSource {
         report: Arc::new(report),
         is_ready: Arc::new(AtomicBool::new(false)),
     };
 
     let allows_inspection = is_encrypted || parts.options.config.allow_inspection;
     let services = parts.services.clone();
-    let own = weave_inspect::Settings {
+    let own = weave_inspect::InspectorSettings {
         dns: parts.dns.clone(),
         forwarded: Box::new(move || services.forwarded()),
         name: parts.options.nickname.clone(),
@@ -589,7 +603,7 @@ fn serve_http(
     let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
     tasks.spawn(task);
 
-    let host = http::Host {
+    let host = http::HostApiState {
         node: parts.node.clone(),
         kernel: parts.host.clone(),
         services: parts.services.clone(),
@@ -597,7 +611,7 @@ fn serve_http(
         endpoints: containers.endpoints.clone(),
         cni: containers.cni.clone(),
     };
-    let health = http::Health {
+    let health = http::HealthState {
         status: status.clone(),
         joined,
     };

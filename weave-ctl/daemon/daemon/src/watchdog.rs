@@ -1,10 +1,11 @@
 //! Heartbeats that show whether the daemon makes progress (control.md 8.7).
 //!
-//! The loop feeds the watchdog once a second. A thread passes that on to the standby process, and to systemd or the
-//! supervisor, which kill the daemon after [`TIMEOUT`] without a heartbeat.
+//! The loop feeds the watchdog once a second. A thread passes that on to the standby process, and
+//! to systemd or the supervisor, which kill the daemon after [`TIMEOUT`] without a heartbeat.
 //!
-//! On an overloaded host a single step can take longer than that, and a new daemon would only have to repeat it. So a thread that
-//! computes, or waits for a processor or a disk, counts as progress too, for up to five minutes.
+//! On an overloaded host a single step can take longer than that, and a new daemon would only have
+//! to repeat it. So a thread that computes, or waits for a processor or a disk, counts as progress
+//! too, for up to five minutes.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
@@ -15,26 +16,27 @@ use nix::sys::socket::{MsgFlags, send};
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
-use crate::standby::Link;
+use crate::standby::StandbyLink;
 
 /// Interval between heartbeats.
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// Time without a heartbeat after which the daemon counts as hung. `weave.service` has the same value.
+/// Time without a heartbeat after which the daemon counts as hung. `weave.service` has the same
+/// value.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
-/// Environment variable by which the supervisor says that standard input is a socket, on which it expects one byte for
-/// each heartbeat.
+/// Environment variable by which the supervisor says that standard input is a socket, on which it
+/// expects one byte for each heartbeat.
 pub const SUPERVISOR_VARIABLE: &str = "WATCHDOG_ON_STDIN";
 /// Time after which a start, or a turn of the loop, counts as hung even if the daemon is busy.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy)]
-struct State {
+struct WatchdogState {
     /// Time until which the start may send heartbeats; `None` once the loop runs.
     start_deadline: Option<Instant>,
     has_lost_supervisor: bool,
 }
 
-impl State {
+impl WatchdogState {
     fn is_starting(self) -> bool {
         self.start_deadline
             .is_some_and(|deadline| Instant::now() < deadline)
@@ -45,13 +47,13 @@ impl State {
 #[derive(Clone)]
 pub(crate) struct Watchdog {
     progress: SyncSender<()>,
-    state: watch::Sender<State>,
+    state: watch::Sender<WatchdogState>,
 }
 
 impl Watchdog {
-    pub(crate) fn start(standby: Link) -> io::Result<Self> {
+    pub(crate) fn start(standby: StandbyLink) -> io::Result<Self> {
         let (progress, reports) = mpsc::sync_channel(1);
-        let state = watch::Sender::new(State {
+        let state = watch::Sender::new(WatchdogState {
             start_deadline: Some(Instant::now() + BUSY_TIMEOUT),
             has_lost_supervisor: false,
         });
@@ -69,8 +71,8 @@ impl Watchdog {
         let _ = self.progress.try_send(());
     }
 
-    /// Runs `work`, and sends heartbeats until the loop takes over, unless `work` blocks its thread. Waits for other
-    /// programs have timeouts of their own.
+    /// Runs `work`, and sends heartbeats until the loop takes over, unless `work` blocks its
+    /// thread. Waits for other programs have timeouts of their own.
     pub(crate) async fn cover_start<T>(&self, mut work: impl Future<Output = T> + Unpin) -> T {
         self.state
             .send_modify(|state| state.start_deadline = Some(Instant::now() + BUSY_TIMEOUT));
@@ -95,7 +97,7 @@ impl Watchdog {
     }
 }
 
-fn relay(reports: &Receiver<()>, state: &watch::Sender<State>, standby: &Link) {
+fn relay(reports: &Receiver<()>, state: &watch::Sender<WatchdogState>, standby: &StandbyLink) {
     let has_supervisor = std::env::var_os(SUPERVISOR_VARIABLE).is_some();
     let mut reported_at = Instant::now();
 
@@ -121,7 +123,8 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<State>, standby: &Link) {
         if has_supervisor && send(libc::STDIN_FILENO, &[0], flags) == Err(Errno::EPIPE) {
             state.send_modify(|state| state.has_lost_supervisor = true);
         }
-        // systemd's watchdog begins when the service is ready; until then its start timeout has the same role.
+        // systemd's watchdog begins when the service is ready; until then its start timeout has the
+        // same role.
         let extension = NotifyState::ExtendTimeoutUsec(TIMEOUT.as_micros() as u32);
         if sd_notify::watchdog_enabled().is_some() {
             let _ = sd_notify::notify(&[NotifyState::Watchdog, extension]);
@@ -129,7 +132,8 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<State>, standby: &Link) {
     }
 }
 
-/// Returns whether another thread of this process is runnable, or waits for a disk (`proc_pid_stat(5)`).
+/// Returns whether another thread of this process is runnable, or waits for a disk
+/// (`proc_pid_stat(5)`).
 fn has_busy_thread() -> bool {
     let own = nix::unistd::gettid().to_string();
     let threads = fs::read_dir("/proc/self/task")

@@ -1,7 +1,7 @@
 //! Facts about how this program was built.
 
 /// Versions of the formats that this program reads and writes (docs/reference/versions.md).
-pub struct Formats {
+pub struct FormatVersions {
     /// What hosts say to each other.
     pub protocol: u32,
     /// The data directory and backups.
@@ -12,8 +12,8 @@ pub struct Formats {
 
 /// Returns the versions of this program's formats.
 #[must_use]
-pub fn formats() -> Formats {
-    Formats {
+pub fn formats() -> FormatVersions {
+    FormatVersions {
         protocol: weave_mesh::handshake::DIALECT.1.parse().unwrap_or_default(),
         data: weave_daemon::store::VERSION,
         api: weave_api_types::v1::VERSION,
@@ -33,7 +33,7 @@ pub fn describe() -> String {
     } else {
         "dynamically linked"
     };
-    let Formats {
+    let FormatVersions {
         protocol,
         data,
         api,

@@ -2,7 +2,8 @@
 //!
 //! Facts that cannot be determined are left out. Nothing on the host is changed.
 //!
-//! `collect` fetches the report, and fills in the facts one topic at a time. Some need root, and some can be checked only while no daemon runs.
+//! `collect` fetches the report, and fills in the facts one topic at a time. Some need root, and
+//! some can be checked only while no daemon runs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,21 +12,22 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use weave_api_types::{Connection, Report};
-use weave_client::client::{Client, RequestError};
+use weave_client::client::{DaemonClient, RequestError};
 use weave_client::peers::resolve;
 use weave_client::presence;
 use weave_daemon::store::{self, Store, StoreError};
 use weave_dns_server::server::PORT;
 use weave_doctor::HostFacts;
 use weave_doctor::facts::{
-    Answer, Bridge, CutOff, Data, Disk, FailedAttempt, Holder, PortRules, PortUser, RouteOverlap,
+    AddressHolderFacts, BridgeFacts, ControlResponse, CutOff, DataFileState, DiskSpace,
+    FailedAttempt, PortRules, PortUser, RouteOverlap,
 };
 use weave_endpoints::{Record, Runtime};
 use weave_linux::bridge::{HOST_END, TAP};
-use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
+use weave_linux::firewall::{AcceptedTraffic, blocking_chains, mesh_ports};
 use weave_linux::link::Link;
 use weave_linux::neighbours::{self, SilentNeighbour};
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_linux::{NetError, Netlink, overlap, routes, time_limit, underlay, unprivileged};
 use weave_operations::container;
 use weave_overlay::fastdp::attach::{self, Hook};
@@ -47,7 +49,7 @@ pub struct Observations {
 
 pub(super) async fn collect(env: &Env) -> Observations {
     let (report, answer) = fetch_report(&env.client()).await;
-    let lock_holder = Lock::holder(&env.paths.run_dir);
+    let lock_holder = DaemonLock::holder(&env.paths.run_dir);
     let root = nix::unistd::geteuid().is_root();
     let no_daemon = lock_holder.is_none() && report.is_none();
 
@@ -99,7 +101,8 @@ pub(super) async fn collect(env: &Env) -> Observations {
             facts.cut_off = cut_off(records).await;
         }
 
-        // A report without `process` comes from Weave Net, which does not create these firewall rules.
+        // A report without `process` comes from Weave Net, which does not create these firewall
+        // rules.
         if root
             && report
                 .as_ref()
@@ -130,8 +133,9 @@ pub(super) async fn collect(env: &Env) -> Observations {
 }
 
 /// Takes the ports that have their BPF program as a tc filter off the list of those without one.
-async fn accept_filters(bridge: &mut Bridge, nl: &Netlink, links: &[Link]) {
-    // New containers have the program as a filter, which the daemon replaces at a rate of one a second.
+async fn accept_filters(bridge: &mut BridgeFacts, nl: &Netlink, links: &[Link]) {
+    // New containers have the program as a filter, which the daemon replaces at a rate of one a
+    // second.
     for link in links {
         if bridge.without_program.contains(&link.name)
             && let Ok(true) = nl
@@ -171,10 +175,10 @@ async fn firewall(
     };
 
     let dns = report.and_then(|report| report.dns.as_ref());
-    let mut traffic = Traffic {
+    let mut traffic = AcceptedTraffic {
         bridge: env.bridge.clone(),
         dns: dns.map(|dns| port_of(&dns.address).unwrap_or(PORT)),
-        ..Traffic::default()
+        ..AcceptedTraffic::default()
     };
     traffic.set_dns_bridges(links, &env.docker_bridge);
     facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
@@ -220,31 +224,34 @@ fn port_of(address: &str) -> Option<u16> {
     address.rsplit_once(':')?.1.parse().ok()
 }
 
-async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
+async fn fetch_report(client: &DaemonClient) -> (Option<Report>, ControlResponse) {
     let client = client.clone().without_waiting();
     let answer = match tokio::time::timeout(TIMEOUT, client.request_report()).await {
-        Err(_) => Answer::Timeout,
+        Err(_) => ControlResponse::Timeout,
         Ok(Err(RequestError::Connect { source, .. }))
             if source.kind() == std::io::ErrorKind::TimedOut =>
         {
-            Answer::Timeout
+            ControlResponse::Timeout
         }
-        Ok(Err(error @ RequestError::Connect { .. })) => Answer::NoConnection(error.to_string()),
-        Ok(Err(error @ RequestError::Impostor { .. })) => Answer::Other(error.to_string()),
-        Ok(Err(RequestError::Answer { reason, .. })) => Answer::Other(reason),
+        Ok(Err(error @ RequestError::Connect { .. })) => {
+            ControlResponse::NoConnection(error.to_string())
+        }
+        Ok(Err(error @ RequestError::Impostor { .. })) => ControlResponse::Other(error.to_string()),
+        Ok(Err(RequestError::Answer { reason, .. })) => ControlResponse::Other(reason),
         Ok(Ok(reply)) if reply.status / 100 != 2 => {
-            Answer::Other(format!("the response has HTTP status {}", reply.status))
+            ControlResponse::Other(format!("the response has HTTP status {}", reply.status))
         }
         Ok(Ok(reply)) => match serde_json::from_str(&reply.body) {
-            Ok(report) => return (Some(report), Answer::Report),
-            Err(error) => Answer::Other(format!("the response is not a report: {error}")),
+            Ok(report) => return (Some(report), ControlResponse::Report),
+            Err(error) => ControlResponse::Other(format!("the response is not a report: {error}")),
         },
     };
 
     (None, answer)
 }
 
-/// Number of files that a process has open, and its soft limit. The report cannot tell, as it needs a free descriptor.
+/// Number of files that a process has open, and its soft limit. The report cannot tell, as it needs
+/// a free descriptor.
 fn open_files(pid: i32) -> Option<(u64, u64)> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
     let limit = limits
@@ -274,14 +281,14 @@ fn in_bpffs(dir: &Path) -> bool {
     nix::sys::statfs::statfs(nearest_existing(dir)).is_ok_and(|fs| fs.filesystem_type() == bpf)
 }
 
-fn disk(report: Option<&Report>, paths: &Paths) -> Option<Disk> {
+fn disk(report: Option<&Report>, paths: &Paths) -> Option<DiskSpace> {
     let process = report.and_then(|report| report.process.as_ref());
     let dir = process.map_or(paths.data_dir.as_path(), |process| {
         Path::new(&process.data_dir)
     });
     let fs = nix::sys::statvfs::statvfs(nearest_existing(dir)).ok()?;
     let unit = fs.fragment_size();
-    Some(Disk {
+    Some(DiskSpace {
         path: dir.display().to_string(),
         free: fs.blocks_available().saturating_mul(unit),
         total: fs.blocks().saturating_mul(unit),
@@ -289,18 +296,18 @@ fn disk(report: Option<&Report>, paths: &Paths) -> Option<Disk> {
 }
 
 /// Checks the data file by opening it as a daemon would. Only possible while no daemon runs.
-fn data(dir: &Path) -> Data {
+fn data(dir: &Path) -> DataFileState {
     let path = dir.join(store::FILE_NAME);
     if !path.exists() {
-        return Data::Absent;
+        return DataFileState::Absent;
     }
     match Store::open(&path).and_then(|store| store.load()) {
-        Ok(_) => Data::Good,
-        Err(StoreError::Locked(_)) => Data::Unknown,
+        Ok(_) => DataFileState::Good,
+        Err(StoreError::Locked(_)) => DataFileState::Unknown,
         Err(error @ (StoreError::Prerelease(_) | StoreError::Version(..))) => {
-            Data::Incompatible(error.to_string())
+            DataFileState::Incompatible(error.to_string())
         }
-        Err(error) => Data::Bad(error.to_string()),
+        Err(error) => DataFileState::Bad(error.to_string()),
     }
 }
 
@@ -336,16 +343,16 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
             lacking
         });
 
-    facts.bridge = Some(Bridge {
+    facts.bridge = Some(BridgeFacts {
         up: bridge.up,
         without_program: without_program.unwrap_or_default(),
         ports,
     });
 }
 
-/// Finds the running containers without their address or their route in one of their subnets. The kernel removes that route together with
-/// the interface or the address, and when the interface goes down. It stays if a container moves its address to a
-/// bridge of its own, which is no fault.
+/// Finds the running containers without their address or their route in one of their subnets. The
+/// kernel removes that route together with the interface or the address, and when the interface
+/// goes down. It stays if a container moves its address to a bridge of its own, which is no fault.
 async fn cut_off(records: Vec<Record>) -> Vec<CutOff> {
     let mut found = Vec::new();
     for record in records {
@@ -409,13 +416,13 @@ async fn silent_neighbours(record: &Record) -> Option<Vec<SilentNeighbour>> {
         .ok()
 }
 
-fn holders(records: &[Record]) -> BTreeMap<IpAddr, Holder> {
+fn holders(records: &[Record]) -> BTreeMap<IpAddr, AddressHolderFacts> {
     let mut holders = BTreeMap::new();
     for record in records
         .iter()
         .filter(|record| !record.container.name.is_empty())
     {
-        let holder = Holder {
+        let holder = AddressHolderFacts {
             name: record.container.name.clone(),
             needs_restart: record.runtime == Runtime::Plugin,
         };
@@ -495,15 +502,15 @@ mod tests {
     #[test]
     fn damaged_and_missing_data_files() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(data(dir.path()), Data::Absent);
+        assert_eq!(data(dir.path()), DataFileState::Absent);
         assert!(
             !dir.path().join(store::FILE_NAME).exists(),
             "the check must not create the file"
         );
         drop(Store::open(dir.path().join(store::FILE_NAME)).unwrap());
-        assert_eq!(data(dir.path()), Data::Good);
+        assert_eq!(data(dir.path()), DataFileState::Good);
         fs::write(dir.path().join(store::FILE_NAME), "this is not a database").unwrap();
-        assert!(matches!(data(dir.path()), Data::Bad(why) if why.contains("damaged")));
+        assert!(matches!(data(dir.path()), DataFileState::Bad(why) if why.contains("damaged")));
     }
 
     #[test]

@@ -61,7 +61,8 @@ fn collides(binding: &Value, socket: SocketAddrV4) -> bool {
     overlaps && text(&binding["HostPort"]).parse() == Ok(socket.port())
 }
 
-/// Returns whether a running container expects WeaveDNS at an address that another server has taken. A container without weave's domain may want that other server, so it doesn't count.
+/// Returns whether a running container expects WeaveDNS at an address that another server has
+/// taken. A container without weave's domain may want that other server, so it doesn't count.
 fn is_misled(container: &Value, dns: &Dns) -> bool {
     let config = &container["HostConfig"];
     let mut domains = items(&config["DnsSearch"]).chain([&container["Config"]["Domainname"]]);

@@ -58,14 +58,15 @@ async fn post(env: &Env, path: &str, peer: &str) -> Result<String, Failure> {
     }
 }
 
-/// Removes an interface from the bridge and adds it again, which makes the daemon attach its BPF program.
+/// Removes an interface from the bridge and adds it again, which makes the daemon attach its BPF
+/// program.
 async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let nl = Netlink::current().await?;
     let link = nl.link(port).await?;
     let bridge = nl.link(bridge).await?;
 
-    // The hairpin mode is kept. An interface outside any bridge has no mode to keep, and gets hairpin mode if it leads
-    // to a container.
+    // The hairpin mode is kept. An interface outside any bridge has no mode to keep, and gets
+    // hairpin mode if it leads to a container.
     let hairpin = link
         .port
         .map_or(port.starts_with(HOST_END), |port| port.hairpin);

@@ -1,5 +1,5 @@
-//! The I/O of `weave doctor`: collects the facts about this host that `weave-doctor` judges, and applies its repairs.
-//! Also collects the archive of `weave bugreport`.
+//! The I/O of `weave doctor`: collects the facts about this host that `weave-doctor` judges, and
+//! applies its repairs. Also collects the archive of `weave bugreport`.
 
 #[macro_use]
 extern crate weave_client;
@@ -31,7 +31,8 @@ async fn check(env: &Env) -> (Observations, Vec<Finding>) {
     (observations, findings)
 }
 
-/// Runs the checks. Findings that may be temporary are reported only if a second run finds them again.
+/// Runs the checks. Findings that may be temporary are reported only if a second run finds them
+/// again.
 pub async fn checked_twice(env: &Env) -> (Observations, Vec<Finding>) {
     let (observations, findings) = check(env).await;
     confirm(observations, findings, env).await

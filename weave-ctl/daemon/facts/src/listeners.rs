@@ -9,8 +9,9 @@ use weave_doctor::facts::PortUser;
 pub(super) const LISTEN: &str = "0A";
 pub(super) const UNCONNECTED: &str = "07";
 
-/// Ports out of `ports` that have a socket of `protocol` (`TCP` or `UDP`) in this state, each with its process if that can
-/// be determined. The sockets of the `standby` process are left out, because it keeps them for the daemon.
+/// Ports out of `ports` that have a socket of `protocol` (`TCP` or `UDP`) in this state, each with
+/// its process if that can be determined. The sockets of the `standby` process are left out,
+/// because it keeps them for the daemon.
 pub(super) fn users(
     protocol: &str,
     state: &str,

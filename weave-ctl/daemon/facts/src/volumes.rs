@@ -9,7 +9,8 @@ use weave_doctor::facts::ServiceVolume;
 /// Time limit for Docker's answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns a volume for each running container of Compose that can write to one; nothing if Docker does not answer.
+/// Returns a volume for each running container of Compose that can write to one; nothing if Docker
+/// does not answer.
 pub(super) async fn find() -> Vec<ServiceVolume> {
     let listed = weave_docker::get_from_default_host::<Vec<Value>>("/containers/json");
     match tokio::time::timeout(TIMEOUT, listed).await {

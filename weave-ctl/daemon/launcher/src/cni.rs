@@ -74,8 +74,8 @@ pub(crate) fn upgrade(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     install_program(bin_dir)
 }
 
-/// Returns Weave Net's standard configuration with the capabilities of weave's plugin; `None` for any other file. The version
-/// stays, so that Weave Net can still use it.
+/// Returns Weave Net's standard configuration with the capabilities of weave's plugin; `None` for
+/// any other file. The version stays, so that Weave Net can still use it.
 fn with_capabilities(file: &Path) -> Option<String> {
     let mut config: Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
     if config["cniVersion"] != WEAVE_NET_VERSION {
@@ -91,8 +91,8 @@ fn with_capabilities(file: &Path) -> Option<String> {
     Some(format!("{config:#}\n"))
 }
 
-/// Gives weave's network configuration the CNI version of Weave Net, whose plugin refuses later ones. Weave Net would keep
-/// the file as it is.
+/// Gives weave's network configuration the CNI version of Weave Net, whose plugin refuses later
+/// ones. Weave Net would keep the file as it is.
 pub(crate) fn downgrade(conf_dir: &Path) -> io::Result<()> {
     let file = conf_dir.join(CONFIG);
     let Some(mut config) = read_json::<Value>(&file) else {

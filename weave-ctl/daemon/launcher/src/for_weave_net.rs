@@ -1,13 +1,13 @@
-//! `weave stop --for-weave-net`: gives Weave Net 2 the current state, and removes everything that would prevent its launch
-//! on this host.
+//! `weave stop --for-weave-net`: gives Weave Net 2 the current state, and removes everything that
+//! would prevent its launch on this host.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weave_compat::data::Export;
+use weave_compat::data::ExportedStateFile;
 use weave_docker::{DockerError, copy_into, has_container};
 use weave_linux::migration::{self, WeaveNetMode};
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_linux::{NetError, Netlink, pair};
 use weave_types::file::replace_private;
 use weave_types::paths::absolute;
@@ -21,17 +21,18 @@ const DATA_CONTAINER: &str = "weavedb";
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Place at which Weave Net will read its state.
-pub(super) enum Destination {
+pub(super) enum ExportDestination {
     /// [`DATA_CONTAINER`] of the Docker engine at this address.
     Container(String),
     File(PathBuf),
     DataDirectory,
 }
 
-impl Destination {
-    /// Finds the place. This comes before the daemon is stopped, so that a failure leaves the host in the cluster.
+impl ExportDestination {
+    /// Finds the place. This comes before the daemon is stopped, so that a failure leaves the host
+    /// in the cluster.
     pub(super) async fn find(env: &Env, db_prefix: Option<&str>) -> Result<Self, Failure> {
-        if Lock::holder(&env.paths.run_dir).is_none()
+        if DaemonLock::holder(&env.paths.run_dir).is_none()
             && daemon_responds(&env.client().without_waiting()).await
         {
             bail!("Weave Net is already running; stop it first with its 'weave stop'");
@@ -78,7 +79,7 @@ impl Destination {
     }
 
     /// Copies the state file here, unless that has been done. Returns the name of the place.
-    async fn deliver(&self, export: &Export) -> Result<String, Failure> {
+    async fn deliver(&self, export: &ExportedStateFile) -> Result<String, Failure> {
         let place = match self {
             Self::Container(_) => format!("the container {DATA_CONTAINER}"),
             Self::File(path) => path.display().to_string(),
@@ -110,17 +111,19 @@ impl Destination {
     }
 }
 
-/// Writes the state for Weave Net. Then removes BPF programs, firewall rules and the standby process that answers Docker
-/// in the daemon's absence, but not the bridge and the interfaces of containers. The daemon must have exited.
-pub(super) async fn prepare(env: &Env, destination: &Destination) -> Outcome {
+/// Writes the state for Weave Net. Then removes BPF programs, firewall rules and the standby
+/// process that answers Docker in the daemon's absence, but not the bridge and the interfaces of
+/// containers. The daemon must have exited.
+pub(super) async fn prepare(env: &Env, destination: &ExportDestination) -> Outcome {
     let run_dir = &env.paths.run_dir;
     crate::restart::end_standby(run_dir);
     // The lock prevents a concurrent launch.
-    let _lock = Lock::acquire(run_dir).map_err(Failure::error)?;
+    let _lock = DaemonLock::acquire(run_dir).map_err(Failure::error)?;
 
     let nl = Netlink::current().await?;
     let history = weave_daemon::data_loss::history(&env.paths, &nl).await?;
-    let export = Export::write(&env.paths.data_dir, history).map_err(|why| failure!("{why:#}"))?;
+    let export = ExportedStateFile::write(&env.paths.data_dir, history)
+        .map_err(|why| failure!("{why:#}"))?;
     if let Some(export) = &export {
         let place = destination.deliver(export).await?;
         note(&format!("The state for Weave Net is in {place}."));

@@ -1,7 +1,8 @@
-//! `weave kube`: entry point of the DaemonSet's container (control.md 5.6). Prepares the node, determines the options
-//! from the environment and the API server.
+//! `weave kube`: entry point of the DaemonSet's container (control.md 5.6). Prepares the node,
+//! determines the options from the environment and the API server.
 //!
-//! [`migrate`] replaces Weave Net's DaemonSet from a workstation, and [`rollback`] lets Weave Net return to a node.
+//! [`migrate`] replaces Weave Net's DaemonSet from a workstation, and [`rollback`] lets Weave Net
+//! return to a node.
 
 pub mod migrate;
 pub mod rollback;
@@ -15,46 +16,51 @@ use weave_client::presence;
 use weave_cni::directories::{BIN_DIR, CONF_DIR};
 use weave_compat::data::placeholder;
 use weave_daemon::saved_password::SavedPassword;
-use weave_kube::api::Api;
-use weave_kube::secret::Shared;
-use weave_kube::settings::Settings;
-use weave_kube::startup::{self, LocalState, Source, Start};
+use weave_kube::api::KubeApi;
+use weave_kube::secret::ClusterSecret;
+use weave_kube::settings::KubeSettings;
+use weave_kube::startup::{self, KubePasswordSource, KubeStartPlan, LocalState};
 use weave_linux::Netlink;
 use weave_linux::bridge::is_port;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_types::file_names;
 use weave_types::paths::absolute;
 
 use super::launch::DEFAULT_RANGE;
-use super::launch::range::{Standing, check_routes};
+use super::launch::range::{HostStanding, check_routes};
 use super::{Env, Failure, Outcome, block_on, cni, need_root, note, reset};
 
-/// Kernel settings that kube-proxy's Services need, below `/proc/sys/net`. Each is set to 1 if it exists.
+/// Kernel settings that kube-proxy's Services need, below `/proc/sys/net`. Each is set to 1 if it
+/// exists.
 const SYSCTLS: [&str; 4] = [
     "ipv4/ip_forward",
     "bridge/bridge-nf-call-iptables",
     "bridge/bridge-nf-call-ip6tables",
-    // Otherwise a segment outside the window reaches the pod untranslated, and the pod resets the connection.
+    // Otherwise a segment outside the window reaches the pod untranslated, and the pod resets the
+    // connection.
     "netfilter/nf_conntrack_tcp_be_liberal",
 ];
 
 /// Directory below which weave's pods see the node's directories for CNI.
 const HOST_ROOT: &str = "/host";
-/// Interval between checks whether Weave Net has ended. The node has no network from then until weave runs.
+/// Interval between checks whether Weave Net has ended. The node has no network from then until
+/// weave runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// File in the data directory that exists if the password of the last run only authenticated the nodes.
+/// File in the data directory that exists if the password of the last run only authenticated the
+/// nodes.
 const UNENCRYPTED: &str = "pods-unencrypted";
 const OPEN: &str = "WARNING: this cluster has no password, so everyone who reaches TCP 6783 can join. Once no node runs Weave \
     Net, run: kubectl -n kube-system patch secret weave-net -p \"stringData: {password: '$(openssl rand -hex 32)'}\"";
 
-/// Prepares the node. Returns the command line of its daemon, which includes `options`, and the environment for it.
+/// Prepares the node. Returns the command line of its daemon, which includes `options`, and the
+/// environment for it.
 ///
 /// # Errors
 /// If the settings are invalid, or the node can't forward the traffic of pods.
 pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, Env), Failure> {
     need_root()?;
-    let settings = Settings::from_env().map_err(failed)?;
+    let settings = KubeSettings::from_env().map_err(failed)?;
     let bridge = &env.bridge;
     let mut env = Env::from_process();
     let mut words = vec!["launch".to_owned()];
@@ -74,12 +80,12 @@ pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, E
             .chain(&options)
             .any(|word| is_password_option(word)) =>
         {
-            Source::Options
+            KubePasswordSource::Options
         }
-        none if none.is_empty() => Source::Secret {
+        none if none.is_empty() => KubePasswordSource::Secret {
             saved: last_secret(&env),
         },
-        given => Source::Given(given),
+        given => KubePasswordSource::Given(given),
     };
 
     let start = block_on(prepare(&settings, &env, bridge, &source))?;
@@ -102,8 +108,8 @@ fn is_password_option(word: &str) -> bool {
     name.starts_with("password") || name.starts_with("no-password")
 }
 
-/// Waits while Weave Net's daemon still runs, and may give out addresses. `kubectl weave migrate` starts weave's pod
-/// before the old one has ended, to keep the gap between them short.
+/// Waits while Weave Net's daemon still runs, and may give out addresses. `kubectl weave migrate`
+/// starts weave's pod before the old one has ended, to keep the gap between them short.
 fn wait_for_weave_net_to_end(data_dir: &Path) {
     if placeholder::is_weave_net_running(data_dir) {
         note("Waiting for Weave Net to end");
@@ -129,9 +135,9 @@ fn install_cni_plugin() -> Outcome {
 }
 
 /// Returns the content of the Secret with which this node has last run.
-fn last_secret(env: &Env) -> Option<Shared> {
+fn last_secret(env: &Env) -> Option<ClusterSecret> {
     let directories = vec![env.paths.data_dir.clone()];
-    Some(Shared {
+    Some(ClusterSecret {
         password: SavedPassword { directories }.load()?.current,
         encrypts: !env.paths.data_dir.join(UNENCRYPTED).exists(),
     })
@@ -139,19 +145,23 @@ fn last_secret(env: &Env) -> Option<Shared> {
 
 /// Sets the password, and returns the options that say what it protects.
 fn protect(
-    settings: &Settings,
-    source: &Source,
-    shared: Option<Shared>,
+    settings: &KubeSettings,
+    source: &KubePasswordSource,
+    shared: Option<ClusterSecret>,
     env: &mut Env,
 ) -> Vec<String> {
     let mut options = vec!["--follow-secret".to_owned()];
     let marker = env.paths.data_dir.join(UNENCRYPTED);
     let has_saved = env.paths.data_dir.join(file_names::PASSWORD).exists();
     let encrypts = match (source, &shared) {
-        (Source::Options, _) => return Vec::new(),
-        (Source::Given(_), _) => true,
-        (Source::Secret { .. }, Some(shared)) => settings.encrypts.unwrap_or(shared.encrypts),
-        (Source::Secret { .. }, None) => settings.encrypts.unwrap_or(has_saved && !marker.exists()),
+        (KubePasswordSource::Options, _) => return Vec::new(),
+        (KubePasswordSource::Given(_), _) => true,
+        (KubePasswordSource::Secret { .. }, Some(shared)) => {
+            settings.encrypts.unwrap_or(shared.encrypts)
+        }
+        (KubePasswordSource::Secret { .. }, None) => {
+            settings.encrypts.unwrap_or(has_saved && !marker.exists())
+        }
     };
 
     match shared {
@@ -171,16 +181,16 @@ fn protect(
 }
 
 async fn prepare(
-    settings: &Settings,
+    settings: &KubeSettings,
     env: &Env,
     bridge: &str,
-    source: &Source,
-) -> Result<Start, Failure> {
-    let api = Api::new().await.map_err(failed)?;
+    source: &KubePasswordSource,
+) -> Result<KubeStartPlan, Failure> {
+    let api = KubeApi::new().await.map_err(failed)?;
     let range = weave_client::env::variable("IPALLOC_RANGE");
     check_routes(
         range.as_deref().unwrap_or(DEFAULT_RANGE),
-        Standing::of(&env.paths),
+        HostStanding::of(&env.paths),
     )
     .await?;
     prepare_kernel()?;
@@ -192,7 +202,7 @@ async fn prepare(
     };
     let start = startup::prepare(&api, settings, local, source, note).await;
     if start.discard {
-        let _no_daemon = Lock::acquire(&env.paths.run_dir).map_err(failed)?;
+        let _no_daemon = DaemonLock::acquire(&env.paths.run_dir).map_err(failed)?;
         note("Peer not in list; removing persisted data");
         reset::remove_all(&env.paths, bridge).await;
     }
@@ -217,7 +227,8 @@ fn prepare_kernel() -> Outcome {
 
     let mut settings = Vec::from(SYSCTLS.map(|name| (net.join(name), "1")));
     if std::env::var("IPALLOC_RANGE6").is_ok_and(|range| !["", "none"].contains(&range.trim())) {
-        // A router ignores advertisements unless it is told otherwise, so the node would lose its default route.
+        // A router ignores advertisements unless it is told otherwise, so the node would lose its
+        // default route.
         let interfaces = std::fs::read_dir(net.join("ipv6/conf"));
         for entry in interfaces.into_iter().flatten().flatten() {
             let name = entry.file_name();

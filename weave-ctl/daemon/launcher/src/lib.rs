@@ -1,5 +1,5 @@
-//! The life of the daemon on this host: its configuration and keys, its start, supervision and stop, and the removal of
-//! all that it has created.
+//! The life of the daemon on this host: its configuration and keys, its start, supervision and
+//! stop, and the removal of all that it has created.
 //!
 //! This code runs in the process of a command, because it must work when no daemon does.
 
@@ -27,8 +27,8 @@ use weave_client::{Env, Failure, Outcome, block_on, need_root};
 use weave_daemon::standby;
 use weave_types::paths::Paths;
 
-/// Runs the helper process that the first argument names: the standby process, the supervisor, or the entry point of
-/// Docker's managed plugin. Returns `None` for any other command.
+/// Runs the helper process that the first argument names: the standby process, the supervisor, or
+/// the entry point of Docker's managed plugin. Returns `None` for any other command.
 #[must_use]
 pub fn run_helper(args: &[String], env: &Env) -> Option<Outcome> {
     Some(match args.first()?.as_str() {

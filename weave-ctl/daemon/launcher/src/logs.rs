@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::Command;
 
 use weave_client::systemctl;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 
 use super::restart::systemd;
 use super::{Env, Failure};
 
 /// Part of the log to print.
-pub struct Selection {
+pub struct LogSelection {
     /// Whether new lines are printed as they arrive.
     pub follow: bool,
     /// Number of past lines; `None` for all.
@@ -24,7 +24,7 @@ pub struct Selection {
 ///
 /// # Errors
 /// If there is no log that this user can read.
-pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
+pub fn reader(selection: &LogSelection, env: &Env) -> Result<Command, Failure> {
     let paths = &env.paths;
     let file = env.paths.log();
     if File::open(&file).is_err() {
@@ -32,7 +32,7 @@ pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
         super::need_root()?;
     }
 
-    let daemon = Lock::holder(&paths.run_dir);
+    let daemon = DaemonLock::holder(&paths.run_dir);
     let is_service = daemon.map_or(systemctl::is_init() && !file.exists(), systemd::runs);
     let line_count = selection.lines.map(|count| count.to_string());
 

@@ -11,7 +11,7 @@ use weave_daemon::saved_password::SavedPassword;
 use weave_docker::service::standby::sandbox_loss;
 use weave_linux::Netlink;
 use weave_linux::bridge::is_port;
-use weave_membership::roster::{Credentials, Role};
+use weave_membership::roster::{Credentials, HostRole};
 use weave_operations::container;
 
 use crate::launch::saved;
@@ -77,7 +77,8 @@ pub(super) async fn report(env: &Env) {
     }
 }
 
-/// Returns a warning for each container that depends on weave. Call it before the DNS port is freed.
+/// Returns a warning for each container that depends on weave. Call it before the DNS port is
+/// freed.
 pub(super) async fn warnings(env: &Env) -> Vec<String> {
     of_dependent_containers(env)
         .await
@@ -107,7 +108,7 @@ async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
 
 /// State that a departing host leaves behind in its cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Remains {
+pub(super) enum ClusterLeftovers {
     /// The host is revoked, or a clone of the one that owns its key and addresses.
     Nothing,
     /// The host hands its addresses over.
@@ -116,15 +117,15 @@ pub(super) enum Remains {
 }
 
 /// Returns the notes on what weave can't undo by itself. Call it while the host still has its data.
-pub(super) fn advice(env: &Env, remains: Remains) -> Vec<String> {
+pub(super) fn advice(env: &Env, remains: ClusterLeftovers) -> Vec<String> {
     let has_data = weave_client::presence::has_data(&env.paths);
     let mut notes = Vec::new();
 
     match host_key::load(&saved::directories(&env.paths, None)) {
-        _ if !has_data || remains == Remains::Nothing => {}
-        Ok(None) => {
-            notes.extend((remains == Remains::KeyAndAddresses).then(|| FREE_ADDRESSES.to_owned()))
-        }
+        _ if !has_data || remains == ClusterLeftovers::Nothing => {}
+        Ok(None) => notes.extend(
+            (remains == ClusterLeftovers::KeyAndAddresses).then(|| FREE_ADDRESSES.to_owned()),
+        ),
         Ok(Some(credentials)) => {
             notes.extend(leaves_no_admin(&credentials).then(|| RECOVER.to_owned()));
             notes.extend(key_to_revoke(&credentials).map(|key| advise_revocation(&key)));
@@ -155,7 +156,8 @@ fn advise_revocation(host: &str) -> String {
 }
 
 fn key_to_revoke(credentials: &Credentials) -> Option<String> {
-    // An ephemeral host is removed by itself, and revoking it would end the token of its whole group.
+    // An ephemeral host is removed by itself, and revoking it would end the token of its whole
+    // group.
     let is_ephemeral = credentials.own()?.lease.is_some();
     let is_alone = roles_of_others(credentials)?.is_empty();
     (!is_ephemeral && !is_alone).then(|| credentials.key.public().to_string())
@@ -163,13 +165,15 @@ fn key_to_revoke(credentials: &Credentials) -> Option<String> {
 
 /// Returns whether other members depend on this host as their only admin.
 fn leaves_no_admin(credentials: &Credentials) -> bool {
-    let is_admin = credentials.own().is_some_and(|own| own.role == Role::Admin);
+    let is_admin = credentials
+        .own()
+        .is_some_and(|own| own.role == HostRole::Admin);
     let others = roles_of_others(credentials).unwrap_or_default();
-    is_admin && !others.is_empty() && !others.contains(&Role::Admin)
+    is_admin && !others.is_empty() && !others.contains(&HostRole::Admin)
 }
 
 /// Returns the role of each other member; `None` if this host isn't one.
-fn roles_of_others(credentials: &Credentials) -> Option<Vec<Role>> {
+fn roles_of_others(credentials: &Credentials) -> Option<Vec<HostRole>> {
     let own = credentials.own().filter(|own| own.is_member())?;
     let roles = credentials
         .roster

@@ -1,6 +1,7 @@
 //! Checks and changes this host's configuration (cli.md 4.15).
 //!
-//! This is the logic behind `weave options`. [`set`] and [`unset`] restart the daemon with the new values, and roll back if the host then loses a peer, Docker's proxy or its plugin.
+//! This is the logic behind `weave options`. [`set`] and [`unset`] restart the daemon with the new
+//! values, and roll back if the host then loses a peer, Docker's proxy or its plugin.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,24 +10,26 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use weave_api_types::Report;
 use weave_client::within;
-use weave_config::{Entry, Layer, Origin, file};
+use weave_config::{Layer, OptionEntry, OptionOrigin, file};
 use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
-use weave_docker::options::Run;
+use weave_docker::options::ActivationMode;
 use weave_types::file_names;
 
-use super::launch::layers::Layers;
+use super::launch::layers::ConfigLayers;
 use super::launch::{Flags, saved};
-use super::restart::{self, Running};
+use super::restart::{self, RunningDaemon};
 use super::{Env, Failure, Outcome, block_on, launch, need_root, note};
 
-/// Time within which everything must work again after a change, and the interval between two checks.
+/// Time within which everything must work again after a change, and the interval between two
+/// checks.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const RECOVERY_POLL: Duration = Duration::from_millis(200);
 /// Time limit for one report of the daemon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the configuration of the last start, or of the first one to come, including the defaults that are computed.
+/// Returns the configuration of the last start, or of the first one to come, including the defaults
+/// that are computed.
 ///
 /// # Errors
 /// If the user is not root, or the configuration can't be read.
@@ -35,7 +38,7 @@ pub fn effective(env: &Env) -> Result<Layer, Failure> {
 
     let layers = match saved::read(&env.paths)? {
         Some(layers) => layers,
-        None => Layers::current(env)?,
+        None => ConfigLayers::current(env)?,
     };
     let mut effective = layers.effective()?;
 
@@ -49,15 +52,15 @@ pub fn effective(env: &Env) -> Result<Layer, Failure> {
 }
 
 /// Gives a value to an option that nobody has set.
-fn fill(effective: &mut Layer, key: &str, value: Value, origin: Origin) {
+fn fill(effective: &mut Layer, key: &str, value: Value, origin: OptionOrigin) {
     if effective
         .entries
         .get(key)
-        .is_none_or(|entry| entry.origin == Origin::Default)
+        .is_none_or(|entry| entry.origin == OptionOrigin::Default)
     {
         effective
             .entries
-            .insert(key.to_owned(), Entry { value, origin });
+            .insert(key.to_owned(), OptionEntry { value, origin });
     }
 }
 
@@ -65,7 +68,8 @@ fn path_value(path: Option<&Path>) -> Value {
     json!(path.map(Path::to_string_lossy))
 }
 
-/// Adds the defaults that depend on the host or on other options. Only a running daemon knows some of them.
+/// Adds the defaults that depend on the host or on other options. Only a running daemon knows some
+/// of them.
 fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report: Option<&Report>) {
     let plugin = options.plugin.as_ref();
     let tls = options.proxy.tls.as_ref();
@@ -96,7 +100,7 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
             "plugin-socket",
             path_value(plugin.and_then(|plugin| plugin.socket.as_deref())),
         ),
-        ("proxy", json!(options.proxy.run != Run::Off)),
+        ("proxy", json!(options.proxy.run != ActivationMode::Off)),
         ("proxy-listen", json!(proxy_addresses)),
         ("tls", json!(tls.is_some())),
         ("tlscacert", path_value(tls.map(|tls| tls.ca.as_path()))),
@@ -104,12 +108,12 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
         ("tlskey", path_value(tls.map(|tls| tls.key.as_path()))),
         ("tlsverify", json!(tls.is_some_and(|tls| tls.verify))),
     ] {
-        fill(effective, key, value, Origin::Default);
+        fill(effective, key, value, OptionOrigin::Default);
     }
 
     // Layers express `ipv6` as a prefix.
     let prefix = effective.entries.get("ipalloc-range6");
-    let origin = prefix.map_or(Origin::Default, |entry| entry.origin.clone());
+    let origin = prefix.map_or(OptionOrigin::Default, |entry| entry.origin.clone());
     fill(effective, "ipv6", json!(options.ipv6().is_some()), origin);
 }
 
@@ -117,7 +121,7 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
 fn add_saved(effective: &mut Layer, options: &LaunchOptions) {
     let directories = &options.saved_password.directories;
     if let Ok(Some(credentials)) = host_key::load(directories) {
-        fill(effective, "host-key", json!(true), Origin::Saved);
+        fill(effective, "host-key", json!(true), OptionOrigin::Saved);
         if credentials.is_locked() {
             return;
         }
@@ -131,7 +135,7 @@ fn add_saved(effective: &mut Layer, options: &LaunchOptions) {
             effective,
             "password-file",
             json!(copy.to_string_lossy()),
-            Origin::Saved,
+            OptionOrigin::Saved,
         );
     }
 }
@@ -179,7 +183,7 @@ pub fn unset(names: &[String], env: &Env) -> Result<Layer, Failure> {
 }
 
 /// Tells the user which settings in the file are not in effect.
-fn report_pending(wanted: &Layers, running: &Layers) -> Outcome {
+fn report_pending(wanted: &ConfigLayers, running: &ConfigLayers) -> Outcome {
     for line in wanted.overridden() {
         note(&line);
     }
@@ -205,7 +209,7 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
 
     // Only root can compare the file with what this host has.
     let running = saved::read(&env.paths).ok().flatten();
-    let wanted = Layers {
+    let wanted = ConfigLayers {
         file: file::read(path)?,
         ..running.clone().unwrap_or_default()
     };
@@ -236,12 +240,13 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Returns the configuration of the next start. If the file is invalid, returns that of the last start, or the defaults.
+/// Returns the configuration of the next start. If the file is invalid, returns that of the last
+/// start, or the defaults.
 ///
 /// # Errors
 /// If the saved values are invalid too.
 pub fn best_known(env: &Env) -> Result<weave_config::Config, Failure> {
-    if let Ok(config) = Layers::current(env).and_then(|layers| layers.config()) {
+    if let Ok(config) = ConfigLayers::current(env).and_then(|layers| layers.config()) {
         return Ok(config);
     }
 
@@ -253,7 +258,7 @@ pub fn best_known(env: &Env) -> Result<weave_config::Config, Failure> {
 }
 
 /// Edits the configuration, and restarts the daemon with it. Rolls back if that breaks anything.
-fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer, Failure> {
+fn change(env: &Env, edit: impl FnOnce(&mut ConfigLayers) -> Outcome) -> Result<Layer, Failure> {
     let paths = &env.paths;
     let lock = restart::lock(env)?;
     let old = saved::read(paths)?.ok_or_else(|| {
@@ -278,8 +283,10 @@ fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer,
     let checked = launch::checked(&new, env)?;
     launch::check_tls(&checked.proxy, &checked.docker_api)?;
 
-    let running = Running::find(env)?;
-    if matches!(running, Running::Service) && !launch::service::uses_saved_options(&paths.run_dir) {
+    let running = RunningDaemon::find(env)?;
+    if matches!(running, RunningDaemon::Service)
+        && !launch::service::uses_saved_options(&paths.run_dir)
+    {
         bail!(
             "the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'"
         );
@@ -300,13 +307,18 @@ fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer,
 }
 
 /// Saves a configuration, and restarts the daemon with it.
-fn apply(layers: &Layers, running: &Running, env: &Env, lock: &std::fs::File) -> Outcome {
+fn apply(
+    layers: &ConfigLayers,
+    running: &RunningDaemon,
+    env: &Env,
+    lock: &std::fs::File,
+) -> Outcome {
     saved::write(&env.paths, layers)?;
     running.replace(env, lock)
 }
 
-/// Returns what a change must not break: the hosts that this one reaches, and Docker's proxy and plugin unless `options` turn
-/// them off. `None` if the daemon does not answer.
+/// Returns what a change must not break: the hosts that this one reaches, and Docker's proxy and
+/// plugin unless `options` turn them off. `None` if the daemon does not answer.
 fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
     // The change may have moved the control address.
     let mut env = env.clone();
@@ -322,7 +334,7 @@ fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
         .map(|route| format!("the peer {}", route.dest))
         .collect();
 
-    if report.proxy.is_some() && options.proxy.run != Run::Off {
+    if report.proxy.is_some() && options.proxy.run != ActivationMode::Off {
         working.insert("the Docker API proxy".to_owned());
     }
     if report.plugin.is_some() && options.plugin.is_some() {
@@ -353,7 +365,7 @@ fn wait_until_working(needed: &BTreeSet<String>, env: &Env, options: &LaunchOpti
     Ok(())
 }
 
-fn add_overrides(layers: &mut Layers, flags: Flags) -> Outcome {
+fn add_overrides(layers: &mut ConfigLayers, flags: Flags) -> Outcome {
     for line in &flags.other.notes {
         note(line);
     }
@@ -368,7 +380,7 @@ fn add_overrides(layers: &mut Layers, flags: Flags) -> Outcome {
     Ok(())
 }
 
-fn remove_override(layers: &mut Layers, name: &str) -> Outcome {
+fn remove_override(layers: &mut ConfigLayers, name: &str) -> Outcome {
     let key = match weave_config::key_of(name).map_err(Failure::error)? {
         "ipv6" => "ipalloc-range6",
         key => key,

@@ -19,7 +19,8 @@ fn split(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Checks an address for a token, and returns its IP address unless it is a name. Loopback is allowed, as the end of a tunnel.
+/// Checks an address for a token, and returns its IP address unless it is a name. Loopback is
+/// allowed, as the end of a tunnel.
 pub(crate) fn check(text: &str) -> Result<Option<IpAddr>, String> {
     // A token is secret, so the message must not repeat it.
     if text.contains(TOKEN_PREFIX) {

@@ -1,5 +1,5 @@
-//! `weave plugin-v2-launch`: entrypoint of the managed Docker plugin (control.md 4.10). Determines the daemon's
-//! options and then becomes the daemon.
+//! `weave plugin-v2-launch`: entrypoint of the managed Docker plugin (control.md 4.10). Determines
+//! the daemon's options and then becomes the daemon.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,13 @@ use weave_docker::service::RESTART_SENTINEL;
 use weave_membership::roster::token::is_address;
 
 use super::launch::DEFAULT_RANGE;
-use super::launch::range::{Standing, check_routes};
+use super::launch::range::{HostStanding, check_routes};
 use super::{Env, Outcome, block_on, need_root, note};
 
 /// Name of the command. Only the plugin's entry point uses it, so the help does not mention it.
 pub(super) const COMMAND: &str = "plugin-v2-launch";
-/// File that marks a restart: the daemon has already run with the swarm's hosts as its peers. It then uses the saved
-/// peers, because Docker does not answer while it restarts.
+/// File that marks a restart: the daemon has already run with the swarm's hosts as its peers. It
+/// then uses the saved peers, because Docker does not answer while it restarts.
 const SENTINEL: &str = "/restart.sentinel";
 /// Data directory, below the root of the host.
 const DATA_DIR: &str = "var/lib/weave";
@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether the plugin has run on this host before.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Start {
+enum PluginStart {
     First,
     Again,
 }
@@ -34,7 +34,7 @@ enum Start {
 /// Part of the response to Docker's `GET /info`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Info {
+struct DockerSwarmInfo {
     name: String,
     swarm: Swarm,
 }
@@ -43,16 +43,16 @@ struct Info {
 #[serde(rename_all = "PascalCase", default)]
 struct Swarm {
     node_addr: String,
-    remote_managers: Option<Vec<Manager>>,
+    remote_managers: Option<Vec<SwarmManager>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Manager {
+struct SwarmManager {
     addr: String,
 }
 
-impl Info {
+impl DockerSwarmInfo {
     /// Addresses of the swarm's managers on other hosts.
     fn peers(&self) -> Vec<String> {
         self.swarm
@@ -75,16 +75,16 @@ pub(crate) fn launch() -> Outcome {
     mount_proc_sys(&root);
 
     let start = if Path::new(SENTINEL).exists() {
-        Start::Again
+        PluginStart::Again
     } else {
-        Start::First
+        PluginStart::First
     };
     let mut paths = Env::from_process().paths;
     paths.data_dir = root.join(DATA_DIR);
     let info = block_on(async {
-        check_routes(&range, Standing::of(&paths)).await?;
-        if start == Start::Again {
-            Ok(Some(Info::default()))
+        check_routes(&range, HostStanding::of(&paths)).await?;
+        if start == PluginStart::Again {
+            Ok(Some(DockerSwarmInfo::default()))
         } else {
             Ok(info().await)
         }
@@ -125,7 +125,7 @@ fn mount_proc_sys(root: &Path) {
     }
 }
 
-async fn info() -> Option<Info> {
+async fn info() -> Option<DockerSwarmInfo> {
     let response =
         tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
     let why = match response {
@@ -143,8 +143,8 @@ async fn info() -> Option<Info> {
 fn arguments(
     root: &Path,
     range: &str,
-    start: Start,
-    info: &Info,
+    start: PluginStart,
+    info: &DockerSwarmInfo,
     lookup: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
     let variable_or =
@@ -180,7 +180,7 @@ fn arguments(
 
     args.push("--no-dns".to_owned());
     // The peers of the last run are saved with the addresses.
-    if start == Start::Again {
+    if start == PluginStart::Again {
         args.push("--resume".to_owned());
     }
 
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn arguments_for_the_daemon() {
         // Response of Docker 20.10 on a worker.
-        let info: Info = serde_json::from_value(json!({"Name": "h2", "Swarm": {"NodeAddr": "172.30.0.2",
+        let info: DockerSwarmInfo = serde_json::from_value(json!({"Name": "h2", "Swarm": {"NodeAddr": "172.30.0.2",
             "RemoteManagers": [{"NodeID": "x", "Addr": "172.30.0.1:2377"}, {"NodeID": "y", "Addr": "172.30.0.2:2377"}]}}))
         .unwrap();
         let vars = |name: &str| match name {
@@ -212,7 +212,7 @@ mod tests {
             _ => None,
         };
         let root = Path::new("/nowhere");
-        let args = arguments(root, "10.40.0.0/16", Start::First, &info, vars);
+        let args = arguments(root, "10.40.0.0/16", PluginStart::First, &info, vars);
         let line = args.join(" ");
         for part in [
             "launch --foreground --port=6783 ",
@@ -222,12 +222,16 @@ mod tests {
         ] {
             assert!(line.contains(part), "{line}");
         }
-        let restarted = arguments(root, "10.40.0.0/16", Start::Again, &Info::default(), |_| {
-            None
-        })
+        let restarted = arguments(
+            root,
+            "10.40.0.0/16",
+            PluginStart::Again,
+            &DockerSwarmInfo::default(),
+            |_| None,
+        )
         .join(" ");
         assert!(restarted.ends_with(" --no-dns --resume"), "{restarted}");
-        let none: Info =
+        let none: DockerSwarmInfo =
             serde_json::from_value(json!({"Swarm": {"RemoteManagers": null}})).unwrap();
         assert!(none.peers().is_empty());
     }

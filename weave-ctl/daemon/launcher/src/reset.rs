@@ -1,6 +1,8 @@
 //! Leaves the cluster, and removes everything that weave created on this host (cli.md 4.16).
 //!
-//! [`reset`] hands this host's addresses to a peer, stops the daemon, and then deletes its devices, firewall rules and files. A removal that fails only causes a warning, so that a half-broken host can still be cleaned up.
+//! [`reset`] hands this host's addresses to a peer, stops the daemon, and then deletes its devices,
+//! firewall rules and files. A removal that fails only causes a warning, so that a half-broken host
+//! can still be cleaned up.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,14 +10,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use weave_api_types::network::NamedNetwork;
-use weave_client::client::Client;
+use weave_client::client::DaemonClient;
 use weave_client::presence::{has_data, is_standby_file, our_files};
 use weave_daemon::standby;
 use weave_docker::plugin::network::KeepFor;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
 use weave_docker::wait_directories::WaitDirectories;
-use weave_linux::identity::Identity;
-use weave_linux::process::lock::Lock;
+use weave_linux::identity::PortIdentity;
+use weave_linux::process::lock::DaemonLock;
 use weave_linux::xfrm::Xfrm;
 use weave_linux::{NetError, Netlink, bridge, firewall, gateway, interconnect};
 use weave_overlay::fastdp::attach;
@@ -23,17 +25,18 @@ use weave_overlay::fastdp::datapath::vxlan_name;
 use weave_types::address::IpNetwork;
 
 use super::launch::saved;
-use super::losses::Remains;
+use super::losses::ClusterLeftovers;
 use super::{Env, Failure, Outcome, Paths, losses, need_root, note, stop};
 
-/// Maximum wait until another host confirms that it has the addresses, and the interval between two checks.
+/// Maximum wait until another host confirms that it has the addresses, and the interval between two
+/// checks.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDOVER_POLL: Duration = Duration::from_millis(20);
 /// Timeout for the daemon's graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Precautions of a reset.
-pub struct Settings {
+pub struct ResetSettings {
     /// Whether to go on without a daemon, although nobody then takes over this host's addresses.
     pub force: bool,
     /// Whether the user must confirm what will be lost.
@@ -44,10 +47,10 @@ pub struct Settings {
 ///
 /// # Errors
 /// If a precaution stops the reset, or the daemon can't be stopped.
-pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
+pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
     need_root()?;
     let paths = &env.paths;
-    let running = Lock::holder(&paths.run_dir).is_some();
+    let running = DaemonLock::holder(&paths.run_dir).is_some();
     if !running && !settings.force && has_data(paths) {
         let text = "ERROR: weave is not running; unable to remove from cluster.\n\
                     Re-launch weave before reset or use --force to override.";
@@ -79,11 +82,11 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
         .cluster
         .is_some_and(|cluster| cluster.shut_out.is_some());
     let remains = if is_shut_out {
-        Remains::Nothing
+        ClusterLeftovers::Nothing
     } else if running {
-        Remains::Key
+        ClusterLeftovers::Key
     } else {
-        Remains::KeyAndAddresses
+        ClusterLeftovers::KeyAndAddresses
     };
     for line in losses::advice(env, remains) {
         note(&line);
@@ -126,7 +129,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     remove_plugin_sockets(env);
 
     // The lock prevents a launch during the removal.
-    let lock = Lock::acquire(&paths.run_dir).map_err(Failure::error)?;
+    let lock = DaemonLock::acquire(&paths.run_dir).map_err(Failure::error)?;
     warn_on_error(disconnect_members(&report.networks).await);
     remove_all(paths, &env.bridge).await;
     warn_on_error(saved::forget(paths));
@@ -134,7 +137,8 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Removes the sockets of Docker's plugins, except those on which systemd or the standby process listens.
+/// Removes the sockets of Docker's plugins, except those on which systemd or the standby process
+/// listens.
 pub(super) fn remove_plugin_sockets(env: &Env) {
     let recorded =
         PluginRecord::read(&env.paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
@@ -145,12 +149,12 @@ pub(super) fn remove_plugin_sockets(env: &Env) {
     }
 }
 
-/// Deletes the interfaces on named networks. Those of Docker's plugin would otherwise be reconnected at the next launch,
-/// when their subnets may belong to other networks.
+/// Deletes the interfaces on named networks. Those of Docker's plugin would otherwise be
+/// reconnected at the next launch, when their subnets may belong to other networks.
 async fn disconnect_members(networks: &[NamedNetwork]) -> Result<(), NetError> {
     let nl = Netlink::current().await?;
     for link in nl.links().await? {
-        let identity = link.alias.as_deref().and_then(Identity::from_alias);
+        let identity = link.alias.as_deref().and_then(PortIdentity::from_alias);
         if bridge::is_port(&link.name)
             && identity.is_some_and(|identity| {
                 identity.addrs.iter().any(|ip| is_on_network(networks, *ip))
@@ -168,8 +172,9 @@ fn is_on_network(networks: &[NamedNetwork], ip: IpAddr) -> bool {
         .any(|network| IpNetwork::from(network.subnet).contains(ip))
 }
 
-/// Gives the addresses of this host to another one, and waits for its confirmation. Returns the reason of a failure.
-async fn hand_over(client: &Client) -> Option<String> {
+/// Gives the addresses of this host to another one, and waits for its confirmation. Returns the
+/// reason of a failure.
+async fn hand_over(client: &DaemonClient) -> Option<String> {
     let reply = client.request("DELETE", "/peer", &[]).await.ok()?;
     if reply.status == 503 {
         return Some(reply.body.trim_end().to_owned());
@@ -185,8 +190,8 @@ async fn hand_over(client: &Client) -> Option<String> {
     }
 }
 
-/// Removes everything that a daemon leaves behind. A failed step does not prevent the next ones, so that an
-/// incomplete state can be cleared.
+/// Removes everything that a daemon leaves behind. A failed step does not prevent the next ones, so
+/// that an incomplete state can be cleared.
 pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
     let network = async {
         let nl = Netlink::current().await?;
@@ -198,8 +203,8 @@ pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
     remove_files(paths);
 }
 
-/// Removes unpinned BPF programs from all interfaces, the VXLAN devices, and weave's rules from IPsec and the packet
-/// filter.
+/// Removes unpinned BPF programs from all interfaces, the VXLAN devices, and weave's rules from
+/// IPsec and the packet filter.
 pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     remove_tunnels(nl, bridge).await?;
     remove_filters_and_rules(nl, bridge).await
@@ -207,15 +212,16 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
 
 /// Removes the devices and IPsec settings by which the kernel reaches other hosts.
 pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
-    // The VXLAN devices go first: without IPsec policies and firewall rules they would send unencrypted packets.
+    // The VXLAN devices go first: without IPsec policies and firewall rules they would send
+    // unencrypted packets.
     weave_linux::openvswitch::devices::remove(nl).await?;
     if let Some(bridge) = nl.find_link(bridge).await? {
         bridge::delete_vxlans(nl, &bridge).await?;
     }
 
     if let Ok(xfrm) = Xfrm::open(nl.ns()).await {
-        // A VXLAN device that is no longer attached to the bridge was not deleted above, but the BPF programs still
-        // send through it.
+        // A VXLAN device that is no longer attached to the bridge was not deleted above, but the
+        // BPF programs still send through it.
         for (policy, _) in xfrm.policies().unwrap_or_default() {
             let device = nl.find_link(&vxlan_name(policy.remote.port())).await?;
             if let Some(device) = device.filter(|device| device.master.is_none()) {

@@ -1,6 +1,7 @@
 //! Ends the daemon. The bridge, the addresses and the fast path stay (cli.md 4.15).
 //!
-//! The [`Purpose`] of a stop decides what else happens: which warnings the user gets, whether Docker's networks are removed, and whether traffic keeps flowing until the next launch.
+//! The [`StopPurpose`] of a stop decides what else happens: which warnings the user gets, whether
+//! Docker's networks are removed, and whether traffic keeps flowing until the next launch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,17 +17,19 @@ use weave_client::presence;
 use weave_client::within;
 use weave_daemon::standby;
 use weave_docker::options::{MESH_SOCKET, SOCKET};
-use weave_docker::plugin::network::{self, Attached, KeepFor, NAME, NetworkLock, Removed};
-use weave_docker::plugin::options::{FILE_NAME, Networks};
+use weave_docker::plugin::network::{
+    self, ConnectedContainer, KeepFor, NAME, NetworkLock, RemovedDockerNetwork,
+};
+use weave_docker::plugin::options::{DockerNetworkStore, FILE_NAME};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError};
 use weave_doctor::{HostFacts, joining};
 use weave_linux::process::exiting::is_exiting;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_operations::container::all_records;
 
-use super::for_weave_net::{self, Destination};
-use super::losses::Remains;
+use super::for_weave_net::{self, ExportDestination};
+use super::losses::ClusterLeftovers;
 use super::restart::{self, supervisor};
 use super::{Env, Failure, Outcome, Paths, losses, need_root, note, out};
 
@@ -40,7 +43,8 @@ const MESH_DRIVER: &str = "weavemesh";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the list of connections: a daemon that hangs must not delay its stop.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Age in seconds at which the connections of a new daemon have settled: at the earliest, and at the latest.
+/// Age in seconds at which the connections of a new daemon have settled: at the earliest, and at
+/// the latest.
 const SETTLING: std::ops::Range<u64> = 2..10;
 /// Timeout for a killed daemon to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +53,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What follows a stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose<'a> {
+pub enum StopPurpose<'a> {
     /// Nothing: the daemon stays down, also after a reboot.
     Shutdown,
     /// Another launch, until which the fast path keeps forwarding.
@@ -64,26 +68,31 @@ pub enum Purpose<'a> {
 ///
 /// # Errors
 /// If the user is not root, the daemon doesn't end, or Weave Net can't be given the state.
-pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
+pub async fn stop(purpose: StopPurpose<'_>, env: &Env) -> Outcome {
     need_root()?;
     let destination = match purpose {
-        Purpose::WeaveNet { db_prefix } => Some(Destination::find(env, db_prefix).await?),
+        StopPurpose::WeaveNet { db_prefix } => Some(ExportDestination::find(env, db_prefix).await?),
         _ => None,
     };
 
-    if purpose == Purpose::Uninstall {
+    if purpose == StopPurpose::Uninstall {
         let warnings = losses::warnings(env).await;
-        for line in [warnings, losses::advice(env, Remains::KeyAndAddresses)].concat() {
+        for line in [
+            warnings,
+            losses::advice(env, ClusterLeftovers::KeyAndAddresses),
+        ]
+        .concat()
+        {
             // Package scripts discard standard error, so this goes to standard output.
             out(&format!("{line}\n"));
         }
     }
 
     let mut network_lock = None;
-    let is_running = Lock::holder(&env.paths.run_dir).is_some();
+    let is_running = DaemonLock::holder(&env.paths.run_dir).is_some();
     let report = match purpose {
         _ if !is_running => None,
-        Purpose::Relaunch => settled_report(env).await,
+        StopPurpose::Relaunch => settled_report(env).await,
         _ => within(REPORT_TIMEOUT, env.client().without_waiting().report())
             .await
             .ok(),
@@ -93,9 +102,10 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
     }
 
     // Docker removes the network only if its plugin answers.
-    if purpose == Purpose::Uninstall && (is_running || standby::is_running(&env.paths.run_dir)) {
+    if purpose == StopPurpose::Uninstall && (is_running || standby::is_running(&env.paths.run_dir))
+    {
         network_lock = remove_all_networks(env).await;
-    } else if purpose != Purpose::Relaunch && is_running {
+    } else if purpose != StopPurpose::Relaunch && is_running {
         network_lock = remove_network(env, KeepFor::AnyContainer).await;
         warn_of_named_networks(env).await;
         warn_of_proxy(env).await;
@@ -103,7 +113,7 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
 
     let ended = match purpose {
         // A new launch follows shortly, so the service keeps its options.
-        Purpose::Relaunch => {
+        StopPurpose::Relaunch => {
             if let Some(report) = &report {
                 warn_of_sleeve(report);
             }
@@ -120,10 +130,13 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
     };
     drop(network_lock);
 
-    if matches!(purpose, Purpose::WeaveNet { .. } | Purpose::Uninstall) {
+    if matches!(
+        purpose,
+        StopPurpose::WeaveNet { .. } | StopPurpose::Uninstall
+    ) {
         restart::free_dns_port(&env.paths);
     }
-    if purpose == Purpose::Uninstall {
+    if purpose == StopPurpose::Uninstall {
         restart::end_standby(&env.paths.run_dir);
         super::reset::remove_plugin_sockets(env);
     }
@@ -148,7 +161,8 @@ pub(super) enum EndedBy {
     Systemd,
 }
 
-/// Prepares a launch that follows at once. Ends the daemon like `stop --keep-traffic`, unless systemd will.
+/// Prepares a launch that follows at once. Ends the daemon like `stop --keep-traffic`, unless
+/// systemd will.
 pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
     if let Some(report) = settled_report(env).await {
         warn_of_sleeve(&report);
@@ -160,12 +174,12 @@ pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
 }
 
 /// Warns if this host is ephemeral, or such hosts depend on it.
-fn warn_of_leases(purpose: Purpose<'_>, report: &Report) {
+fn warn_of_leases(purpose: StopPurpose<'_>, report: &Report) {
     let Some(cluster) = &report.cluster else {
         return;
     };
 
-    if cluster.lease.is_some() && purpose != Purpose::Relaunch {
+    if cluster.lease.is_some() && purpose != StopPurpose::Relaunch {
         note(
             "NOTE: this ephemeral host leaves the cluster, and disconnects its containers, also from each other.",
         );
@@ -180,8 +194,8 @@ fn warn_of_leases(purpose: Purpose<'_>, report: &Report) {
     }
 }
 
-/// Returns the daemon's report. One that has just started is first given time to return to the fast path, as all its
-/// connections begin on sleeve.
+/// Returns the daemon's report. One that has just started is first given time to return to the fast
+/// path, as all its connections begin on sleeve.
 async fn settled_report(env: &Env) -> Option<Report> {
     let client = env.client().without_waiting();
     while let Ok(report) = within(REPORT_TIMEOUT, client.report()).await {
@@ -240,7 +254,8 @@ pub(super) fn plugin_sockets(env: &Env) -> [PathBuf; 2] {
     [SOCKET, MESH_SOCKET].map(|name| env.plugin_dir.join(name))
 }
 
-/// Warns if `DOCKER_HOST` of this shell, set by `eval "$(weave env)"`, points at the proxy that is about to end.
+/// Warns if `DOCKER_HOST` of this shell, set by `eval "$(weave env)"`, points at the proxy that is
+/// about to end.
 async fn warn_of_proxy(env: &Env) {
     if let Ok(Some(addresses)) = proxy_addresses(env).await
         && let Some(client) = &env.docker.client
@@ -268,8 +283,8 @@ pub(super) fn plugin_record(env: &Env) -> PluginRecord {
     })
 }
 
-/// Removes Docker's network `weave` unless containers need it. The daemon does not create it again while the returned lock
-/// is held.
+/// Removes Docker's network `weave` unless containers need it. The daemon does not create it again
+/// while the returned lock is held.
 pub(super) async fn remove_network(env: &Env, keep_for: KeepFor) -> Option<NetworkLock> {
     let record = plugin_record(env);
     if record.docker.is_empty() || record.driver.is_empty() {
@@ -293,8 +308,8 @@ pub(super) async fn remove_network(env: &Env, keep_for: KeepFor) -> Option<Netwo
     lock
 }
 
-/// Removes all networks of weave's drivers. Without the plugin, Docker would wait for them at each start, and delay all
-/// other containers. Returns the lock like [`remove_network`].
+/// Removes all networks of weave's drivers. Without the plugin, Docker would wait for them at each
+/// start, and delay all other containers. Returns the lock like [`remove_network`].
 async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
     let record = plugin_record(env);
     if record.docker.is_empty() || !standby::is_needed_by_docker(&env.paths) {
@@ -302,11 +317,11 @@ async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
     }
 
     let lock = tokio::time::timeout(STOP_TIMEOUT, lock_network(&env.paths.run_dir)).await;
-    let networks = Networks::load(env.paths.data_dir.join(FILE_NAME));
+    let networks = DockerNetworkStore::load(env.paths.data_dir.join(FILE_NAME));
     for id in networks.ids() {
         // Package scripts discard standard error, so all messages go to standard output.
         match network::remove_by_force(&record.docker, &id).await {
-            Ok(Some(Removed { name, disconnected })) => {
+            Ok(Some(RemovedDockerNetwork { name, disconnected })) => {
                 for container in disconnected {
                     out(&format!(
                         "Disconnected the container {container} from the network {name}. Once weave runs and that \
@@ -325,7 +340,8 @@ async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
     lock.ok().flatten()
 }
 
-/// Waits until the daemon does not work on Docker's network. Returns `None` if the lock's file cannot be opened.
+/// Waits until the daemon does not work on Docker's network. Returns `None` if the lock's file
+/// cannot be opened.
 async fn lock_network(run_dir: &Path) -> Option<NetworkLock> {
     loop {
         if let Some(lock) = NetworkLock::try_acquire(run_dir).ok()? {
@@ -335,11 +351,11 @@ async fn lock_network(run_dir: &Path) -> Option<NetworkLock> {
     }
 }
 
-fn warn_of_attached(attached: &[Attached]) {
+fn warn_of_attached(attached: &[ConnectedContainer]) {
     note(&format!(
         "WARNING: the following containers are still attached to network \"{NAME}\":"
     ));
-    for Attached { id, name } in attached {
+    for ConnectedContainer { id, name } in attached {
         note(&wording(format!("  {id:.12} {name}"), format!("  {name}")));
     }
     note("Docker operations involving those containers may pause or fail");
@@ -374,8 +390,8 @@ pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool
     Ok(restart::cancel(paths, restart::AtBoot::Disable) || ended)
 }
 
-/// Ends the daemon and its supervisor, which would start it again. A daemon that still runs after `timeout` is killed.
-/// Returns whether either was running.
+/// Ends the daemon and its supervisor, which would start it again. A daemon that still runs after
+/// `timeout` is killed. Returns whether either was running.
 async fn end_daemon(
     run_dir: &Path,
     first_signal: Signal,
@@ -398,9 +414,10 @@ async fn end_daemon(
 /// Returns the process ID of the daemon.
 ///
 /// # Errors
-/// If the daemon runs in another PID namespace: the number in its lock file then means another process here.
+/// If the daemon runs in another PID namespace: the number in its lock file then means another
+/// process here.
 pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
-    match Lock::holder(run_dir) {
+    match DaemonLock::holder(run_dir) {
         Some(pid) if is_foreign(run_dir, pid) => Err(Failure::error(
             "the daemon runs in another PID namespace, such as a container: run this command there, or stop that container",
         )),
@@ -408,9 +425,12 @@ pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
     }
 }
 
-/// Returns whether the lock file names a process that, in this PID namespace, does not have the file open.
+/// Returns whether the lock file names a process that, in this PID namespace, does not have the
+/// file open.
 fn is_foreign(run_dir: &Path, pid: i32) -> bool {
-    !Lock::is_open_in(run_dir, pid) && !is_exiting(pid) && Lock::holder(run_dir) == Some(pid)
+    !DaemonLock::is_open_in(run_dir, pid)
+        && !is_exiting(pid)
+        && DaemonLock::holder(run_dir) == Some(pid)
 }
 
 async fn end_process(
@@ -432,7 +452,7 @@ async fn end_process(
 
         let until = Instant::now() + limit;
         while Instant::now() < until {
-            if Lock::holder(run_dir) != Some(pid) && !is_exiting(pid) {
+            if DaemonLock::holder(run_dir) != Some(pid) && !is_exiting(pid) {
                 return Ok(true);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -454,7 +474,7 @@ mod tests {
 
     /// Process that holds the lock as a daemon would.
     fn daemon(run_dir: &Path, script: &str) -> Child {
-        let lock = Lock::acquire(run_dir).unwrap();
+        let lock = DaemonLock::acquire(run_dir).unwrap();
         let child = Command::new("sh")
             .args(["-c", script])
             .stdin(lock.as_fd().try_clone_to_owned().unwrap())

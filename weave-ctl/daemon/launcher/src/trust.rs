@@ -11,7 +11,7 @@ use weave_api_types::v1::cluster::{
 };
 use weave_linux::link::container_bridges;
 use weave_linux::{Netlink, underlay};
-use weave_membership::roster::token::{MAX_ADDRESSES, RECOVERY_PREFIX, TOKEN_PREFIX, Token};
+use weave_membership::roster::token::{JoinToken, MAX_ADDRESSES, RECOVERY_PREFIX, TOKEN_PREFIX};
 use weave_membership::roster::{Hex, PublicKey, SecretKey};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::socket_address::{is_link_local, is_private};
@@ -29,7 +29,8 @@ pub(crate) fn recovery_text(key: &SecretKey) -> String {
     format!("{RECOVERY_PREFIX}{}", Hex::from(key.clone()))
 }
 
-/// Reads a text from a file; for `-` or none, from standard input, at a terminal without showing it.
+/// Reads a text from a file; for `-` or none, from standard input, at a terminal without showing
+/// it.
 pub(crate) fn read_secret(
     file: Option<&Path>,
     what: &str,
@@ -85,7 +86,8 @@ async fn own_addresses(
         .collect())
 }
 
-/// Returns the addresses for a token: the advertised ones, the public ones that neighbours know, and those of interfaces.
+/// Returns the addresses for a token: the advertised ones, the public ones that neighbours know,
+/// and those of interfaces.
 async fn known_addresses(
     env: &Env,
     config: weave_config::Config,
@@ -123,7 +125,7 @@ pub struct Invitation {
 }
 
 /// A token that the daemon accepts.
-pub struct Issued {
+pub struct IssuedToken {
     /// Public identifier, in hexadecimal.
     pub id: String,
     /// The secret text.
@@ -143,7 +145,7 @@ pub async fn invite(
     cluster: &Cluster,
     router: &Router,
     env: &Env,
-) -> Result<Issued, Failure> {
+) -> Result<IssuedToken, Failure> {
     let options = saved::read(&env.paths)?.unwrap_or_default();
     let addresses = if invitation.addresses.is_empty() {
         known_addresses(env, options.config()?, router).await?
@@ -172,7 +174,7 @@ pub async fn invite(
     }
 
     let issuer = cluster.key.parse::<PublicKey>().map_err(Failure::error);
-    let token = Token {
+    let token = JoinToken {
         cluster: cluster.fingerprint.parse().map_err(Failure::error)?,
         issuer: issuer?.fingerprint(),
         secret: Hex(weave_mesh::secrets::fresh()),
@@ -193,7 +195,7 @@ pub async fn invite(
     };
     env.client().send(&request).await?;
 
-    Ok(Issued {
+    Ok(IssuedToken {
         id: token.id().to_string(),
         token: token.encode().to_string(),
         has_only_private_addresses: parsed.names == unresolved
@@ -210,7 +212,7 @@ pub async fn withdraw(text: String, env: &Env) -> Result<(), Failure> {
     let mut words = text.split_whitespace();
     let id = match words.find(|word| word.starts_with(TOKEN_PREFIX)) {
         Some(token) => {
-            let token: Token = token.parse().map_err(Failure::error)?;
+            let token: JoinToken = token.parse().map_err(Failure::error)?;
             token.id().to_string()
         }
         None => text,

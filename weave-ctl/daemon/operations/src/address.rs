@@ -10,8 +10,8 @@ use super::Failure;
 /// Addresses that a command asks for, in the order of its arguments.
 pub type Requested = Vec<Wanted>;
 
-/// Splits the arguments into the leading addresses and the rest. If there is no address, the result is one
-/// request for a free address in the default subnet.
+/// Splits the arguments into the leading addresses and the rest. If there is no address, the result
+/// is one request for a free address in the default subnet.
 ///
 /// # Errors
 /// If an argument has the form of an address, but is not a valid one.
@@ -29,8 +29,9 @@ pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
     Ok((addresses?, rest))
 }
 
-/// Returns whether the text has the form of an address argument: four groups of one to three digits, `/`, one or two
-/// digits, or an IPv6 address, `/` and up to three digits, optionally after `ip:` or `net:`; or `net:default`, or `network:NAME`.
+/// Returns whether the text has the form of an address argument: four groups of one to three
+/// digits, `/`, one or two digits, or an IPv6 address, `/` and up to three digits, optionally after
+/// `ip:` or `net:`; or `net:default`, or `network:NAME`.
 fn is_address(text: &str) -> bool {
     text == "net:default" || text.starts_with("network:") || looks_like_cidr(without_kind(text))
 }
@@ -56,7 +57,8 @@ fn without_kind(text: &str) -> &str {
     rest.unwrap_or(text)
 }
 
-/// Returns the reason to refuse superfluous arguments. It names an address that lacks its prefix length.
+/// Returns the reason to refuse superfluous arguments. It names an address that lacks its prefix
+/// length.
 pub fn unexpected_arguments(rest: &[String], default_reason: &str) -> String {
     match rest
         .iter()

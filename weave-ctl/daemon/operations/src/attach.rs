@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weave_endpoints::command::{Attach, Changed, Detach};
 use weave_endpoints::{Error, Options, Wanted};
-use weave_linux::bandwidth::Limits;
+use weave_linux::bandwidth::BandwidthLimits;
 use weave_linux::hosts_file::StaticHost;
 use weave_linux::{NetError, Netlink, Netns, routes};
 use weave_policy::workload::Labels;
@@ -15,7 +15,7 @@ use weave_types::sources::Sources;
 use super::{Env, Failure, container, expose, note};
 
 /// How a container is attached.
-pub struct Settings {
+pub struct AttachSettings {
     /// Whether multicast is routed through the interface.
     pub multicast_route: bool,
     /// Whether the container's name is added to WeaveDNS.
@@ -50,11 +50,12 @@ pub fn static_host(text: &str) -> Result<String, <StaticHost as FromStr>::Err> {
 /// Attaches the container that `text` names, and returns its addresses.
 ///
 /// # Errors
-/// If the container doesn't run, a setting is invalid, or the daemon refuses or has no address in time.
+/// If the container doesn't run, a setting is invalid, or the daemon refuses or has no address in
+/// time.
 pub async fn attach(
     text: &str,
     wanted: Vec<Wanted>,
-    settings: Settings,
+    settings: AttachSettings,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
     // The namespace stays open until the daemon has answered.
@@ -67,7 +68,7 @@ pub async fn attach(
     let mut record = running.record().await?;
     let limits = settings
         .rate
-        .map(|rate| Limits::parse(&rate, settings.burst.as_deref()));
+        .map(|rate| BandwidthLimits::parse(&rate, settings.burst.as_deref()));
 
     record.options = Options {
         multicast_route: settings.multicast_route,

@@ -1,4 +1,5 @@
-//! Reads the address and the type of a bridge, and connects other bridges to weave's (cli.md 4.2, 4.18).
+//! Reads the address and the type of a bridge, and connects other bridges to weave's (cli.md 4.2,
+//! 4.18).
 
 use std::net::Ipv4Addr;
 

@@ -1,10 +1,10 @@
-//! Finds the container that a user names: by `netns:` or `pid:`, through Docker, in the daemon's records, which know
-//! the names of Compose and Kubernetes, or through podman (cli.md 4.8).
+//! Finds the container that a user names: by `netns:` or `pid:`, through Docker, in the daemon's
+//! records, which know the names of Compose and Kubernetes, or through podman (cli.md 4.8).
 
 use std::collections::BTreeSet;
 
 use weave_api_types::v1::ErrorCode;
-use weave_client::client::Client;
+use weave_client::client::DaemonClient;
 use weave_docker::DockerContainer;
 use weave_endpoints::command::{Find, Target};
 use weave_endpoints::{Error, Record};
@@ -16,14 +16,14 @@ use super::podman;
 use super::{Env, Failure};
 
 /// Running container.
-pub(super) struct Running {
+pub(super) struct ResolvedContainer {
     /// Its network namespace.
     pub opened: Container,
     /// Description by Docker, if Docker runs it.
     pub docker: Option<DockerContainer>,
 }
 
-impl Running {
+impl ResolvedContainer {
     /// Opens the namespace of the Docker container that the user has called `text`.
     fn of_docker(found: DockerContainer, text: &str) -> Result<Self, NetError> {
         Ok(Self {
@@ -32,7 +32,8 @@ impl Running {
         })
     }
 
-    /// Opens the namespace at `path`, which begins with `netns:` or `pid:`. Messages will call the container `text`.
+    /// Opens the namespace at `path`, which begins with `netns:` or `pid:`. Messages will call the
+    /// container `text`.
     fn by_path(path: &str, text: &str) -> Option<Self> {
         let opened = Container {
             display: text.to_owned(),
@@ -52,8 +53,8 @@ impl Running {
         }
     }
 
-    /// Returns the container as the target of a request to the daemon. Of its labels only `weave.egress` matters, so the others need not
-    /// be valid.
+    /// Returns the container as the target of a request to the daemon. Of its labels only
+    /// `weave.egress` matters, so the others need not be valid.
     pub async fn target(&self) -> Result<Target, Error> {
         let mut record = Record::of_namespace(&self.opened).await?;
 
@@ -73,13 +74,16 @@ impl Running {
 }
 
 /// Returns the records of a container's interfaces.
-pub(super) async fn records_of(client: &Client, target: &Target) -> Result<Vec<Record>, Failure> {
+pub(super) async fn records_of(
+    client: &DaemonClient,
+    target: &Target,
+) -> Result<Vec<Record>, Failure> {
     let target = target.clone();
     Ok(client.send(&Find { target }).await?.records)
 }
 
 /// Returns the records of all interfaces; none if the daemon does not answer in time.
-pub async fn all_records(client: &Client, limit: std::time::Duration) -> Vec<Record> {
+pub async fn all_records(client: &DaemonClient, limit: std::time::Duration) -> Vec<Record> {
     let all = tokio::time::timeout(limit, records_of(client, &Target::All)).await;
     all.ok().and_then(Result::ok).unwrap_or_default()
 }
@@ -91,7 +95,10 @@ fn named(text: &str) -> Target {
 }
 
 /// Converts the result of [`find`] into the target of a request to the daemon.
-pub(super) async fn target(found: &Result<Running, NetError>, text: &str) -> Result<Target, Error> {
+pub(super) async fn target(
+    found: &Result<ResolvedContainer, NetError>,
+    text: &str,
+) -> Result<Target, Error> {
     match found {
         Ok(running) => running.target().await,
         Err(_) => Ok(named(text)),
@@ -102,17 +109,23 @@ pub(super) async fn target(found: &Result<Running, NetError>, text: &str) -> Res
 ///
 /// # Errors
 /// If the name stands for several containers.
-pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetError>, Failure> {
+pub(super) async fn find(
+    text: &str,
+    env: &Env,
+) -> Result<Result<ResolvedContainer, NetError>, Failure> {
     if let Some(opened) = container::resolve(text) {
-        return Ok(opened.map(|opened| Running {
+        return Ok(opened.map(|opened| ResolvedContainer {
             opened,
             docker: None,
         }));
     }
 
     let guess = match weave_docker::container::resolve(text).await {
-        Ok(found) if found.has_name_or_id(text) => return Ok(Running::of_docker(found, text)),
-        // Docker accepts any beginning of an ID, so a name like `db` may match another container by chance.
+        Ok(found) if found.has_name_or_id(text) => {
+            return Ok(ResolvedContainer::of_docker(found, text));
+        }
+        // Docker accepts any beginning of an ID, so a name like `db` may match another container by
+        // chance.
         guess => guess,
     };
 
@@ -132,23 +145,24 @@ pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetErr
         if let Ok(found) = weave_docker::container::resolve(&known.id).await
             && found.id == known.id
         {
-            return Ok(Running::of_docker(found, text));
+            return Ok(ResolvedContainer::of_docker(found, text));
         }
         if let Some(namespace) = known.namespace
             && namespace.open().await.is_some()
-            && let Some(running) = Running::by_path(&format!("netns:{}", namespace.path), text)
+            && let Some(running) =
+                ResolvedContainer::by_path(&format!("netns:{}", namespace.path), text)
         {
             return Ok(Ok(running));
         }
     }
 
     if let Some(pid) = podman::process_of(text).await
-        && let Some(running) = Running::by_path(&format!("pid:{pid}"), text)
+        && let Some(running) = ResolvedContainer::by_path(&format!("pid:{pid}"), text)
     {
         return Ok(Ok(running));
     }
 
-    Ok(guess.and_then(|found| Running::of_docker(found, text)))
+    Ok(guess.and_then(|found| ResolvedContainer::of_docker(found, text)))
 }
 
 /// Returns the records of a running container; none if it does not run, or without a daemon.

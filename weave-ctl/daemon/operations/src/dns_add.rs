@@ -7,7 +7,7 @@ use weave_endpoints::command::Name;
 use weave_linux::NetError;
 use weave_linux::container::netns_id_text;
 
-use super::names::{self, Names};
+use super::names::{self, OwnerDnsNames};
 use super::{Env, Failure, Outcome, container, need_root, note};
 
 /// Owner of names that belong to no container.
@@ -86,9 +86,9 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
         .as_ref()
         .map_or(EXTERN, |running| &running.opened.id);
     let names = if docker.is_some() {
-        Names::for_docker(env, owner)
+        OwnerDnsNames::for_docker(env, owner)
     } else {
-        Names::for_owner(env, owner)
+        OwnerDnsNames::for_owner(env, owner)
     };
     for address in &args.addresses {
         names.add(*address, &name).await?;
@@ -97,7 +97,8 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
     Ok(Some(name))
 }
 
-/// Warns of a name that WeaveDNS has never had. The removal still succeeds, as it does in Weave Net.
+/// Warns of a name that WeaveDNS has never had. The removal still succeeds, as it does in Weave
+/// Net.
 async fn warn_if_unknown(name: &str, env: &Env) {
     let Some(dns) = env.client().report().await.unwrap_or_default().dns else {
         return;
@@ -170,7 +171,10 @@ pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
         .copied()
         .map(Some)
         .chain(args.addresses.is_empty().then_some(None));
-    for names in owners.iter().map(|owner| Names::for_owner(env, owner)) {
+    for names in owners
+        .iter()
+        .map(|owner| OwnerDnsNames::for_owner(env, owner))
+    {
         for address in addresses.clone() {
             names.remove(address, name.as_deref()).await?;
         }

@@ -19,8 +19,8 @@ fn endpoint(text: &str) -> Option<SocketAddr> {
     }
 }
 
-/// Address of WeaveDNS for containers. If WeaveDNS listens at all addresses, this is the first address of the bridge,
-/// or `None` if the bridge has none.
+/// Address of WeaveDNS for containers. If WeaveDNS listens at all addresses, this is the first
+/// address of the bridge, or `None` if the bridge has none.
 pub async fn reachable(address: &str, env: &Env) -> Option<String> {
     if !address.parse().is_ok_and(|a: IpAddr| a.is_unspecified()) {
         return Some(address.to_owned());
@@ -43,7 +43,8 @@ pub(crate) async fn server(env: &Env) -> Result<SocketAddr, Failure> {
         .ok_or_else(|| failure!("\"{server}\" is not the address of a DNS server"))?;
 
     if server.ip().is_unspecified() {
-        // The bridge's address is preferred, because another DNS server may listen at the loopback address.
+        // The bridge's address is preferred, because another DNS server may listen at the loopback
+        // address.
         let exposed = reachable("0.0.0.0", env)
             .await
             .and_then(|ip| ip.parse().ok());

@@ -11,7 +11,7 @@ use super::{Env, Failure, need_root, note};
 
 /// Traffic that an address of this host admits.
 #[derive(Debug, Clone, Copy)]
-pub enum Access {
+pub enum ExposeAccess {
     /// All traffic, with source addresses translated to and from other networks.
     Masqueraded,
     /// All traffic, untranslated.
@@ -22,7 +22,7 @@ pub enum Access {
 
 /// What `weave expose` does in DNS.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Naming<'a> {
+pub struct ExposeNaming<'a> {
     /// Name of the addresses in WeaveDNS.
     pub name: Option<&'a str>,
     /// Whether this host's programs are to resolve the names of containers.
@@ -35,8 +35,8 @@ pub struct Naming<'a> {
 /// If an address or the name is unusable, or the daemon refuses. Nothing has changed then.
 pub async fn expose(
     wanted: &[Wanted],
-    access: Access,
-    naming: Naming<'_>,
+    access: ExposeAccess,
+    naming: ExposeNaming<'_>,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
     need_root()?;
@@ -55,7 +55,7 @@ pub async fn expose(
     let with_dns = naming.with_dns && resolved::is_in_use();
 
     warn_of_overlaps(wanted, &Netlink::current().await?, &env.bridge).await;
-    let added = add(wanted, access, Naming { with_dns, ..naming }, env).await?;
+    let added = add(wanted, access, ExposeNaming { with_dns, ..naming }, env).await?;
 
     if let Some(domain) = domain {
         explain_dns(&domain, with_dns, wanted, env).await?;
@@ -118,8 +118,8 @@ pub(super) async fn warn_of_overlaps(wanted: &[Wanted], nl: &Netlink, bridge: &s
 /// Asks the daemon for the wanted addresses, and says why if that takes long.
 pub(super) async fn add(
     wanted: &[Wanted],
-    access: Access,
-    naming: Naming<'_>,
+    access: ExposeAccess,
+    naming: ExposeNaming<'_>,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
     if wanted.is_empty() {
@@ -129,10 +129,10 @@ pub(super) async fn add(
     let request = AddHostAddresses {
         wanted: wanted.to_vec(),
         purpose: match access {
-            Access::Masqueraded | Access::Routed => AddressUse::Expose,
-            Access::ServicesOnly => AddressUse::Service,
+            ExposeAccess::Masqueraded | ExposeAccess::Routed => AddressUse::Expose,
+            ExposeAccess::ServicesOnly => AddressUse::Service,
         },
-        masquerade: !matches!(access, Access::Routed),
+        masquerade: !matches!(access, ExposeAccess::Routed),
         name: naming.name.map(str::to_owned),
         with_dns: naming.with_dns,
     };
@@ -155,7 +155,8 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
     // The reports only improve messages.
     let before = client.report().await.unwrap_or_default();
     for address in &wanted {
-        // An address that the host already has is not validated, because Weave Net may have accepted one that weave would refuse.
+        // An address that the host already has is not validated, because Weave Net may have
+        // accepted one that weave would refuse.
         if let Wanted::Exact(cidr) = address
             && !before
                 .host_addresses

@@ -1,7 +1,8 @@
-//! Operations on the containers, addresses, names and services of this host that take more than one request.
+//! Operations on the containers, addresses, names and services of this host that take more than one
+//! request.
 //!
-//! They run in the process of a command, because a name such as `pid:7` or `netns:blue` has its meaning in the caller's
-//! namespaces, and because some must work without a daemon.
+//! They run in the process of a command, because a name such as `pid:7` or `netns:blue` has its
+//! meaning in the caller's namespaces, and because some must work without a daemon.
 
 #[macro_use]
 extern crate weave_client;

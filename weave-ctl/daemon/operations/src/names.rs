@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weave_client::client::{Client, DISABLED, segment};
+use weave_client::client::{DISABLED, DaemonClient, segment};
 use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 
 use super::{Env, Failure, Outcome, note};
@@ -10,14 +10,15 @@ use super::{Env, Failure, Outcome, note};
 /// Exit status of a request that no daemon has accepted (cli.md 1.2).
 const NO_DAEMON: u8 = 7;
 
-/// Names of one owner: a container, `weave:extern` (names that belong to no container) or `weave:expose` (this host).
-pub(super) struct Names {
-    client: Client,
+/// Names of one owner: a container, `weave:extern` (names that belong to no container) or
+/// `weave:expose` (this host).
+pub(super) struct OwnerDnsNames {
+    client: DaemonClient,
     path: String,
     in_docker: bool,
 }
 
-impl Names {
+impl OwnerDnsNames {
     /// Names of the owner with this ID. The daemon does not ask Docker whether that owner is alive.
     pub fn for_owner(env: &Env, id: &str) -> Self {
         Self {
@@ -27,7 +28,8 @@ impl Names {
         }
     }
 
-    /// Names of a Docker container. The daemon refuses new names once Docker says that it has ended.
+    /// Names of a Docker container. The daemon refuses new names once Docker says that it has
+    /// ended.
     pub fn for_docker(env: &Env, id: &str) -> Self {
         Self {
             in_docker: true,
@@ -86,7 +88,8 @@ fn invalid_name(error: InvalidHostname) -> Failure {
     Failure::error(error.to_string())
 }
 
-/// Prints why a name was not changed, for commands that have done their main work and need no daemon for it.
+/// Prints why a name was not changed, for commands that have done their main work and need no
+/// daemon for it.
 pub(super) fn warn(changed: Outcome) {
     if let Err(failure) = changed
         && failure.code != NO_DAEMON

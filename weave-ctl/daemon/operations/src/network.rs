@@ -1,10 +1,11 @@
-//! Creates and removes named networks, together with this host's Docker networks for them (docs/reference/networks.md).
+//! Creates and removes named networks, together with this host's Docker networks for them
+//! (docs/reference/networks.md).
 
 use std::path::Path;
 
 use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo, RemoveNetwork};
-use weave_docker::plugin::network::named::{self, Existing};
+use weave_docker::plugin::network::named::{self, ExistingDockerNetwork};
 use weave_docker::plugin::record::PluginRecord;
 use weave_types::network::NetworkName;
 
@@ -15,7 +16,7 @@ enum InDocker {
     /// The plugin doesn't run, or the engine doesn't answer.
     Unavailable,
     Missing(PluginRecord),
-    Ours(PluginRecord, Box<Existing>),
+    Ours(PluginRecord, Box<ExistingDockerNetwork>),
     /// Another network, with the reason.
     Foreign(String),
 }
@@ -58,7 +59,8 @@ async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
 /// Creates what is missing of a network.
 ///
 /// # Errors
-/// If Docker has another network with that name, the network is in conflict, or the daemon or Docker refuses.
+/// If Docker has another network with that name, the network is in conflict, or the daemon or
+/// Docker refuses.
 pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, Failure> {
     let name = &request.name;
     let in_docker = look_up(name, env).await?;
@@ -143,7 +145,8 @@ pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
         return Ok(());
     };
 
-    // A network that only Docker's network kept alive has disappeared with it, so the refusal is no error.
+    // A network that only Docker's network kept alive has disappeared with it, so the refusal is no
+    // error.
     let networks = client.send(&ListNetworks).await?.networks;
     if networks.iter().any(|network| network.name == name.as_str()) {
         return Err(refusal);

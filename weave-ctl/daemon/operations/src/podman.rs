@@ -17,19 +17,20 @@ const SHORT_ID: usize = 4;
 /// Container as podman describes it.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Container {
+struct PodmanContainer {
     name: String,
-    state: State,
+    state: PodmanState,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct State {
+struct PodmanState {
     /// 0 unless the container runs.
     pid: u32,
 }
 
-/// Returns the first process of the running container with this name or ID, if podman is in use and has one.
+/// Returns the first process of the running container with this name or ID, if podman is in use and
+/// has one.
 pub(crate) async fn process_of(name: &str) -> Option<u32> {
     if !Path::new(RUN_DIR).exists() {
         return None;
@@ -45,7 +46,7 @@ pub(crate) async fn process_of(name: &str) -> Option<u32> {
         .ok()?
         .ok()?;
 
-    let [found]: [Container; 1] = serde_json::from_slice(&output.stdout).ok()?;
+    let [found]: [PodmanContainer; 1] = serde_json::from_slice(&output.stdout).ok()?;
     let is_meant = found.name == name || name.len() >= SHORT_ID;
     (is_meant && found.state.pid != 0).then_some(found.state.pid)
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use weave_client::client::NOT_RUNNING;
 use weave_client::output::wording;
 use weave_endpoints::{Record, Runtime};
-use weave_linux::bandwidth::Limits;
+use weave_linux::bandwidth::BandwidthLimits;
 use weave_linux::expose::OWNER as EXPOSE;
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::link::Link;
 use weave_linux::{Mac, NetError, Netlink, expose, mac_text, ps as attached};
 use weave_types::address::IpNetwork;
 
-use super::container::Running;
+use super::container::ResolvedContainer;
 use super::{Env, Failure, container, need_root};
 
 /// Argument that stands for all containers.
@@ -21,11 +21,12 @@ const ALL: &str = "weave:allids";
 /// Time limit for the names of containers.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lists the interfaces of the `wanted` containers; by default those of this host and of all containers.
+/// Lists the interfaces of the `wanted` containers; by default those of this host and of all
+/// containers.
 ///
 /// # Errors
 /// If the user is not root, there is no bridge, or a name is ambiguous.
-pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Failure> {
+pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<PsEntry>, Failure> {
     need_root()?;
 
     let nl = Netlink::current().await?;
@@ -55,7 +56,8 @@ pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Fail
         if text == ALL {
             let all = attached::list_attached(&nl, name).await?;
             for found in all {
-                // The namespace of a CNI runtime has a name that means nothing to the user, so the container's name is shown instead.
+                // The namespace of a CNI runtime has a name that means nothing to the user, so the
+                // container's name is shown instead.
                 let name = records
                     .get(&found.mac)
                     .filter(|record| {
@@ -71,7 +73,7 @@ pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Fail
         }
 
         let mut own = Vec::new();
-        if let Ok(Running { opened, .. }) = container::find(text, env).await? {
+        if let Ok(ResolvedContainer { opened, .. }) = container::find(text, env).await? {
             let interfaces = attached::attached(&nl, name, &opened.ns).await?;
             own.extend(interfaces.iter().map(|interface| {
                 row(
@@ -84,7 +86,7 @@ pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Fail
             }));
         }
         if own.is_empty() {
-            rows.push(Entry::NotAttached(text.clone()));
+            rows.push(PsEntry::NotAttached(text.clone()));
         }
         rows.extend(own);
     }
@@ -99,20 +101,21 @@ fn no_bridge() -> Failure {
     ))
 }
 
-/// Describes an interface, with the container's name from `records` and the bandwidth limits from `links`.
+/// Describes an interface, with the container's name from `records` and the bandwidth limits from
+/// `links`.
 fn row(
     id: &str,
     mac: Mac,
     addresses: Vec<IpNetwork>,
     records: &BTreeMap<Mac, Record>,
     links: &[Link],
-) -> Entry {
+) -> PsEntry {
     let named = records
         .get(&mac)
         .map(|record| &record.container)
         .filter(|known| !known.id.starts_with(&known.name));
 
-    Entry::Attached(Row {
+    PsEntry::Attached(InterfaceRow {
         id: id.to_owned(),
         name: named.map(|known| known.name.clone()),
         mac: mac_text(mac),
@@ -122,7 +125,7 @@ fn row(
 }
 
 /// Interface of a container or of the host.
-pub struct Row {
+pub struct InterfaceRow {
     /// The container as scripts know it, such as its short ID.
     pub id: String,
     /// Name of the container, if the daemon knows one.
@@ -135,7 +138,7 @@ pub struct Row {
     pub limits: Option<String>,
 }
 
-impl Row {
+impl InterfaceRow {
     /// Returns whether the interface is the bridge itself.
     #[must_use]
     pub fn is_host(&self) -> bool {
@@ -144,14 +147,15 @@ impl Row {
 }
 
 /// One result of [`list`].
-pub enum Entry {
+pub enum PsEntry {
     /// An interface on the bridge.
-    Attached(Row),
+    Attached(InterfaceRow),
     /// A container that was asked for by this name, and has no interface.
     NotAttached(String),
 }
 
-/// Returns the records of the interfaces by their MAC addresses; nothing if the daemon does not answer at once.
+/// Returns the records of the interfaces by their MAC addresses; nothing if the daemon does not
+/// answer at once.
 async fn records(env: &Env) -> BTreeMap<Mac, Record> {
     let client = env.client().without_waiting();
     let all = container::all_records(&client, NAMES_TIMEOUT).await;
@@ -160,11 +164,12 @@ async fn records(env: &Env) -> BTreeMap<Mac, Record> {
         .collect()
 }
 
-/// Returns the bandwidth limits of the container interface with this Ethernet address, if it has any.
-fn limits(links: &[Link], mac: Mac) -> Option<Limits> {
+/// Returns the bandwidth limits of the container interface with this Ethernet address, if it has
+/// any.
+fn limits(links: &[Link], mac: Mac) -> Option<BandwidthLimits> {
     let mut limited = links.iter().filter(|port| port.bandwidth.is_set());
     limited.find_map(|port| {
-        let identity = Identity::from_alias(port.alias.as_deref()?)?;
+        let identity = PortIdentity::from_alias(port.alias.as_deref()?)?;
         (identity.mac == mac).then_some(port.bandwidth)
     })
 }

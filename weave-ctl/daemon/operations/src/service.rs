@@ -1,4 +1,5 @@
-//! Changes the services of this host, and the addresses that it needs for them (docs/reference/services.md).
+//! Changes the services of this host, and the addresses that it needs for them
+//! (docs/reference/services.md).
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -10,15 +11,15 @@ use weave_endpoints::host::RemoveHostAddresses;
 use weave_endpoints::{Record, Wanted};
 use weave_linux::expose::OWNER;
 use weave_linux::gateway::Use;
-use weave_linux::service::{Listen, Target};
+use weave_linux::service::{ListenSpec, ServiceTarget};
 use weave_linux::{Netlink, bridge};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
-use super::names::Names;
+use super::names::OwnerDnsNames;
 use super::{Env, Failure, Outcome, expose, need_root, note};
 
 /// A service to add.
-pub struct Definition {
+pub struct ServiceDefinition {
     /// `[INTERFACE: or ADDRESS:]PORT[/tcp or /udp]`.
     pub port: String,
     /// Servers, each as `HOST:PORT`.
@@ -33,7 +34,7 @@ pub struct Definition {
 ///
 /// # Errors
 /// If the port or a target is invalid, or the daemon refuses.
-pub async fn export(new: &Definition, env: &Env) -> Outcome {
+pub async fn export(new: &ServiceDefinition, env: &Env) -> Outcome {
     add(ServiceKind::Export, new, env).await.map(drop)
 }
 
@@ -41,9 +42,9 @@ pub async fn export(new: &Definition, env: &Env) -> Outcome {
 ///
 /// # Errors
 /// If the port or a target is invalid, or the daemon refuses.
-pub async fn import(new: &Definition, env: &Env) -> Result<String, Failure> {
+pub async fn import(new: &ServiceDefinition, env: &Env) -> Result<String, Failure> {
     let report = add(ServiceKind::Import, new, env).await?;
-    let Listen { port, .. } = parse(&new.port)?;
+    let ListenSpec { port, .. } = parse(&new.port)?;
     let name = register_host_name(&report, env).await?;
     Ok(format!("{name}:{port}"))
 }
@@ -52,7 +53,7 @@ pub async fn import(new: &Definition, env: &Env) -> Result<String, Failure> {
 ///
 /// # Errors
 /// If the port or a target is invalid, or the daemon refuses.
-pub async fn route(new: &Definition, env: &Env) -> Outcome {
+pub async fn route(new: &ServiceDefinition, env: &Env) -> Outcome {
     add(ServiceKind::Route, new, env).await.map(drop)
 }
 
@@ -73,13 +74,13 @@ pub async fn bind(port: &str, targets: &[String], env: &Env) -> Outcome {
 /// # Errors
 /// If there is no such service, or the daemon refuses.
 pub async fn remove(port: &str, env: &Env) -> Outcome {
-    let listen = parse::<Listen>(port)?.to_string();
+    let listen = parse::<ListenSpec>(port)?.to_string();
     env.client().send(&RemoveService { listen }).await?;
     release_addresses(None, env).await
 }
 
-/// Gives up the addresses that this host has for services: all if no service is left, and otherwise those that it did
-/// not have for them in the report `before`.
+/// Gives up the addresses that this host has for services: all if no service is left, and otherwise
+/// those that it did not have for them in the report `before`.
 async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
     let now = env.client().report().await?;
     let mut unused = service_addresses(&now);
@@ -116,7 +117,7 @@ fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, 
     text.parse().map_err(Failure::error)
 }
 
-async fn add(kind: ServiceKind, new: &Definition, env: &Env) -> Result<Report, Failure> {
+async fn add(kind: ServiceKind, new: &ServiceDefinition, env: &Env) -> Result<Report, Failure> {
     let request = AddService {
         kind,
         listen: new.port.clone(),
@@ -127,16 +128,16 @@ async fn add(kind: ServiceKind, new: &Definition, env: &Env) -> Result<Report, F
     change(&request, &new.port, &new.targets, env).await
 }
 
-/// Sends a service to the daemon, and prints its problems. Before that, gives this host the addresses that it needs to
-/// reach the targets. Returns the daemon's report after the change.
+/// Sends a service to the daemon, and prints its problems. Before that, gives this host the
+/// addresses that it needs to reach the targets. Returns the daemon's report after the change.
 async fn change(
     request: &impl Operation,
     port: &str,
     servers: &[String],
     env: &Env,
 ) -> Result<Report, Failure> {
-    let listen: Listen = parse(port)?;
-    let targets: Vec<Target> = servers
+    let listen: ListenSpec = parse(port)?;
+    let targets: Vec<ServiceTarget> = servers
         .iter()
         .map(|text| parse(text))
         .collect::<Result<_, _>>()?;
@@ -145,16 +146,18 @@ async fn change(
     let client = env.client();
     // This fails with the usual message if the daemon is not running.
     let before = client.report().await?;
-    let access = expose::Access::ServicesOnly;
+    let access = expose::ExposeAccess::ServicesOnly;
     let sent = async {
-        // Claim the host's existing addresses for services too, so that they stay when their other uses end. Addresses on named networks are left out: they would keep alive a network that the service has nothing to do with.
+        // Claim the host's existing addresses for services too, so that they stay when their other
+        // uses end. Addresses on named networks are left out: they would keep alive a network that
+        // the service has nothing to do with.
         for entry in &before.host_addresses {
             let address: IpNetwork = parse(&entry.address)?;
             if !is_on_named_network(&before, address.ip()) {
                 expose::add(
                     &[Wanted::Exact(address)],
                     access,
-                    expose::Naming::default(),
+                    expose::ExposeNaming::default(),
                     env,
                 )
                 .await?;
@@ -162,7 +165,7 @@ async fn change(
         }
 
         let missing = missing_subnets(&targets, &before, env).await?;
-        let added = expose::add(&missing, access, expose::Naming::default(), env).await?;
+        let added = expose::add(&missing, access, expose::ExposeNaming::default(), env).await?;
         client.send(request).await.map(|_| added)
     };
     let sent: Result<_, Failure> = sent.await;
@@ -189,11 +192,12 @@ async fn change(
     Ok(report)
 }
 
-/// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
-/// subnet, or the default subnet if the host would otherwise have no address. Addresses on named networks don't
-/// count, as they may be gateways, which go with their containers.
+/// Returns the subnets in which this host still needs an address: one for each local target with
+/// which it shares no subnet, or the default subnet if the host would otherwise have no address.
+/// Addresses on named networks don't count, as they may be gateways, which go with their
+/// containers.
 async fn missing_subnets(
-    targets: &[Target],
+    targets: &[ServiceTarget],
     report: &Report,
     env: &Env,
 ) -> Result<Vec<Wanted>, Failure> {
@@ -219,7 +223,8 @@ async fn missing_subnets(
     Ok(missing)
 }
 
-/// Registers this host's nickname in WeaveDNS and returns the full name; without WeaveDNS, the host's address.
+/// Registers this host's nickname in WeaveDNS and returns the full name; without WeaveDNS, the
+/// host's address.
 async fn register_host_name(report: &Report, env: &Env) -> Result<String, Failure> {
     let (_, exposed) = bridge::exposed(&Netlink::current().await?, &env.bridge).await?;
     let mut addresses = exposed.iter().map(|cidr| Ipv4Addr::from(cidr.addr));
@@ -240,7 +245,7 @@ async fn register_host_name(report: &Report, env: &Env) -> Result<String, Failur
 
     for address in addresses {
         crate::names::warn(
-            Names::for_owner(env, OWNER)
+            OwnerDnsNames::for_owner(env, OWNER)
                 .add(address.into(), &name)
                 .await,
         );

@@ -1,6 +1,6 @@
-//! Port forwarding of `weave service`, as installed on this host. Reads the host's network state for the planner, then
-//! applies its plans: sets up NAT rules, userspace proxies and reply routes in containers, and deletes stale connection
-//! tracking entries.
+//! Port forwarding of `weave service`, as installed on this host. Reads the host's network state
+//! for the planner, then applies its plans: sets up NAT rules, userspace proxies and reply routes
+//! in containers, and deletes stale connection tracking entries.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,23 +10,24 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use weave_linux::firewall::managed::ManagedTable;
 use weave_linux::firewall::mesh_ports;
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::link::Link;
-use weave_linux::service::conntrack::{self, Flow};
-use weave_linux::service::rules::{self, Forward, Frontend};
-use weave_linux::service::{self, Kind, Protocol, Service, reply_route};
+use weave_linux::service::conntrack::{self, TrackedFlow};
+use weave_linux::service::rules::{self, Frontend, PortForward};
+use weave_linux::service::{self, Protocol, Service, ServiceDirection, reply_route};
 use weave_linux::{NetError, Netlink, ipv6, underlay};
 use weave_node_handle::NodeHandle;
-use weave_policy::explain::Forwarded;
+use weave_policy::explain::ForwardedConnection;
 use weave_reconciler::policy::Enforced;
 use weave_reconciler::{HostHandle, TrafficRules};
 use weave_types::address::IpNetwork;
 
-use super::plan::{HostState, Plan, Planner, Route};
+use super::plan::{HostState, ServicePlan, ServicePlanner, TargetRoute};
 use super::relay::Relay;
-use super::targets::Findings;
+use super::targets::TargetFindings;
 
-/// Time after which the routes in a container are written again, as the container may have changed them.
+/// Time after which the routes in a container are written again, as the container may have changed
+/// them.
 const ROUTE_AGE: Duration = Duration::from_secs(30);
 
 /// Result of [`reply_route::ensure`], with its time.
@@ -37,7 +38,7 @@ struct ReplyRoute {
 }
 
 /// State of all services in the kernel.
-pub(super) struct Installed {
+pub(super) struct InstalledServices {
     nl: Netlink,
     node: NodeHandle,
     traffic_rules: TrafficRules,
@@ -45,7 +46,7 @@ pub(super) struct Installed {
     bridge: String,
     /// Ranges from which containers get their addresses.
     ranges: Vec<IpNetwork>,
-    /// Interfaces as of the latest [`Installed::read_host`].
+    /// Interfaces as of the latest [`InstalledServices::read_host`].
     links: Vec<Link>,
     relays: BTreeMap<Frontend, Relay>,
     /// Results of [`reply_route::ensure`] with their time, by interface index, server and protocol.
@@ -53,12 +54,12 @@ pub(super) struct Installed {
     /// Addresses from which this host reaches the targets.
     sources: BTreeMap<IpAddr, IpAddr>,
     /// Targets of all frontends, for `weave policy check`.
-    pub(super) forwarded: watch::Sender<Vec<Forwarded>>,
-    forwards: Vec<Forward>,
+    pub(super) forwarded: watch::Sender<Vec<ForwardedConnection>>,
+    forwards: Vec<PortForward>,
     table: ManagedTable,
 }
 
-impl Installed {
+impl InstalledServices {
     pub(super) fn new(node: &NodeHandle, host: &HostHandle) -> Self {
         let range: Vec<IpNetwork> = host.config().range.into_iter().map(Into::into).collect();
         Self {
@@ -83,8 +84,8 @@ impl Installed {
         self.table.adopt(self.nl.ns()).await
     }
 
-    /// Returns whether another program has changed the rules. If so, they are marked as not installed, so that the next
-    /// [`Installed::apply`] restores them.
+    /// Returns whether another program has changed the rules. If so, they are marked as not
+    /// installed, so that the next [`InstalledServices::apply`] restores them.
     pub(super) async fn forget_if_changed(&mut self) -> bool {
         self.table.was_changed(self.nl.ns()).await
     }
@@ -99,7 +100,8 @@ impl Installed {
 
     pub(super) async fn read_host(&mut self) -> Result<HostState, NetError> {
         if self.node.started().await.is_err() {
-            // The daemon is stopping, and may not know the networks. The rules must stay as they are.
+            // The daemon is stopping, and may not know the networks. The rules must stay as they
+            // are.
             return std::future::pending().await;
         }
 
@@ -127,8 +129,8 @@ impl Installed {
     /// Returns the plans of the services, after adding the routes that they need in containers.
     pub(super) async fn plan(
         &mut self,
-        services: &[(&Service, Findings)],
-    ) -> Result<Vec<Plan>, NetError> {
+        services: &[(&Service, TargetFindings)],
+    ) -> Result<Vec<ServicePlan>, NetError> {
         let mut plans = Vec::new();
         self.sources.clear();
         self.reply_routes
@@ -143,7 +145,7 @@ impl Installed {
             for address in findings.addresses() {
                 routes.insert(address, self.route(service, host, address).await);
             }
-            let planner = Planner {
+            let planner = ServicePlanner {
                 service,
                 host,
                 findings,
@@ -155,10 +157,15 @@ impl Installed {
         Ok(plans)
     }
 
-    async fn route(&mut self, service: &Service, host: &HostState, target: SocketAddr) -> Route {
+    async fn route(
+        &mut self,
+        service: &Service,
+        host: &HostState,
+        target: SocketAddr,
+    ) -> TargetRoute {
         let frontends = host.frontends(&service.listen);
         if frontends.iter().any(|(address, _)| *address == target) {
-            return Route::Unusable("the target is the service itself".to_owned());
+            return TargetRoute::Unusable("the target is the service itself".to_owned());
         }
 
         let path = underlay::path_to(&self.nl, target.ip()).await;
@@ -172,27 +179,28 @@ impl Installed {
             })
         {
             let name = &entry.network.name;
-            return Route::Unusable(format!(
+            return TargetRoute::Unusable(format!(
                 "this host has no address on its network: run 'weave expose --for-services --network {name}'"
             ));
         }
 
         match path {
-            Ok(path) if path.local => Route::Local,
+            Ok(path) if path.local => TargetRoute::Local,
             Ok(path) if self.leads_to(&path, target.ip()) => {
-                Route::Overlay(self.route_replies(service, target).await)
+                TargetRoute::Overlay(self.route_replies(service, target).await)
             }
-            _ if self.ranges.iter().any(|range| range.contains(target.ip())) => Route::Unusable(
+            _ if self.ranges.iter().any(|range| range.contains(target.ip())) => TargetRoute::Unusable(
                 "this host has no address in its subnet: run 'weave expose --for-services net:SUBNET'"
                     .to_owned(),
             ),
-            Ok(_) => Route::External,
-            Err(_) => Route::Unusable("no route".to_owned()),
+            Ok(_) => TargetRoute::External,
+            Err(_) => TargetRoute::Unusable("no route".to_owned()),
         }
     }
 
-    /// Returns whether a path leads to a container. The gateway of a named network reaches only those of this host.
-    fn leads_to(&self, path: &underlay::Path, target: IpAddr) -> bool {
+    /// Returns whether a path leads to a container. The gateway of a named network reaches only
+    /// those of this host.
+    fn leads_to(&self, path: &underlay::UnderlayPath, target: IpAddr) -> bool {
         let is_gateway = self
             .links
             .iter()
@@ -202,7 +210,8 @@ impl Installed {
         path.device == self.bridge || (is_gateway && identities.any(|port| port.has(target)))
     }
 
-    /// Routes the replies of a container on this host through the bridge. Returns the protocols for which that worked.
+    /// Routes the replies of a container on this host through the bridge. Returns the protocols for
+    /// which that worked.
     async fn route_replies(&mut self, service: &Service, target: SocketAddr) -> Vec<Protocol> {
         let port = self
             .links
@@ -211,7 +220,10 @@ impl Installed {
         let mut routed = Vec::new();
 
         // An internal network drops replies to addresses outside its subnet.
-        if service.kind == Kind::Import || service.masquerade || self.is_internal(target.ip()) {
+        if service.kind == ServiceDirection::Import
+            || service.masquerade
+            || self.is_internal(target.ip())
+        {
             return routed;
         }
         let Some(port) = port else {
@@ -239,18 +251,18 @@ impl Installed {
         routed
     }
 
-    /// Carries the plans out, and adds failures of single services to their status. `keep_rules`: leaves the NAT rules
-    /// of the previous daemon in place.
+    /// Carries the plans out, and adds failures of single services to their status. `keep_rules`:
+    /// leaves the NAT rules of the previous daemon in place.
     pub(super) async fn apply(
         &mut self,
-        plans: &mut [Plan],
+        plans: &mut [ServicePlan],
         keep_rules: bool,
     ) -> Result<(), NetError> {
         let forwards = self.update_relays(plans).await;
 
         let mut forwarded = Vec::new();
         for (&(frontend, protocol), choice) in plans.iter().flat_map(|plan| &plan.frontends) {
-            forwarded.extend(choice.targets.iter().map(|target| Forwarded {
+            forwarded.extend(choice.targets.iter().map(|target| ForwardedConnection {
                 frontend,
                 protocol: protocol as u8,
                 target: *target,
@@ -285,9 +297,9 @@ impl Installed {
         Ok(())
     }
 
-    /// Gives each frontend (listen address and protocol) a relay with the current targets, and stops all other relays.
-    /// Returns the NAT rules of the frontends.
-    async fn update_relays(&mut self, plans: &mut [Plan]) -> Vec<Forward> {
+    /// Gives each frontend (listen address and protocol) a relay with the current targets, and
+    /// stops all other relays. Returns the NAT rules of the frontends.
+    async fn update_relays(&mut self, plans: &mut [ServicePlan]) -> Vec<PortForward> {
         let mut running = std::mem::take(&mut self.relays);
         let mut forwards = Vec::new();
 
@@ -314,7 +326,7 @@ impl Installed {
                 };
 
                 relay.targets.send_replace(choice.targets.clone());
-                forwards.push(Forward {
+                forwards.push(PortForward {
                     frontend: *frontend,
                     interfaces: plan.interfaces.clone(),
                     is_public: plan.is_public,
@@ -335,13 +347,14 @@ impl Installed {
 fn has_address(link: &Link, ip: IpAddr) -> bool {
     link.alias
         .as_deref()
-        .and_then(Identity::from_alias)
+        .and_then(PortIdentity::from_alias)
         .is_some_and(|identity| identity.addrs.contains(&ip))
 }
 
-/// Returns whether a flow must end after the rules have changed from `old` to `new`: all flows of a removed service, and
-/// UDP flows that the new rules would not create. TCP connections stay with their server.
-fn is_stale(flow: Flow, old: &[Forward], new: &[Forward]) -> bool {
+/// Returns whether a flow must end after the rules have changed from `old` to `new`: all flows of a
+/// removed service, and UDP flows that the new rules would not create. TCP connections stay with
+/// their server.
+fn is_stale(flow: TrackedFlow, old: &[PortForward], new: &[PortForward]) -> bool {
     let Some(forward) = new.iter().find(|forward| forward.frontend == flow.frontend) else {
         return old.iter().any(|forward| forward.frontend == flow.frontend);
     };

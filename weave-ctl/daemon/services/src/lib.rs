@@ -1,14 +1,15 @@
 //! Exported, imported and routed ports (`weave service`, docs/reference/services.md).
 //!
-//! One task owns the list of services. Each service has a `targets` task that looks its targets up and `probe`s them.
-//! From their findings `plan` decides where connections go, and `installed` puts that into the kernel and into the
-//! `relay`s. Without services no task wakes up.
+//! One task owns the list of services. Each service has a `targets` task that looks its targets up
+//! and `probe`s them. From their findings `plan` decides where connections go, and `installed` puts
+//! that into the kernel and into the `relay`s. Without services no task wakes up.
 //!
 //! # Design
 //!
-//! One task owns the services (docs/reference/services.md) of a host (`weave-ctl/daemon/services/src/lib.rs`). Other tasks look
-//! up and probe their targets. A pure function decides for each address and protocol whether the kernel's NAT or a
-//! relay in the daemon forwards it. After each change the nftables table is replaced, and UDP flows to former targets
+//! One task owns the services (docs/reference/services.md) of a host
+//! (`weave-ctl/daemon/services/src/lib.rs`). Other tasks look up and probe their targets. A pure
+//! function decides for each address and protocol whether the kernel's NAT or a relay in the daemon
+//! forwards it. After each change the nftables table is replaced, and UDP flows to former targets
 //! are deleted from connection tracking.
 #![forbid(unsafe_code)]
 
@@ -27,20 +28,20 @@ use tokio::sync::{mpsc, oneshot, watch};
 use weave_api_types::service::ServiceStatus;
 use weave_endpoints::Endpoints;
 use weave_linux::NetError;
-use weave_linux::service::{Listen, Service, Target};
+use weave_linux::service::{ListenSpec, Service, ServiceTarget};
 use weave_node::RequestError;
 use weave_node_handle::NodeHandle;
-use weave_policy::explain::Forwarded;
+use weave_policy::explain::ForwardedConnection;
 use weave_reconciler::HostHandle;
 use weave_store::Store;
 
-use self::installed::Installed;
-use self::targets::{Resolver, WatchedService};
+use self::installed::InstalledServices;
+use self::targets::{TargetResolver, WatchedService};
 
 /// Interval at which the addresses, routes and settings of the host are read again.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Time after the start during which the rules of the previous daemon stay while a target has no address: names arrive
-/// from other peers only after the connections are made.
+/// Time after the start during which the rules of the previous daemon stay while a target has no
+/// address: names arrive from other peers only after the connections are made.
 const START_GRACE: Duration = Duration::from_secs(20);
 /// Maximum time for which a command waits for the first lookup of its targets.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,8 +54,8 @@ pub enum ServiceChange {
     /// Adds a service; adding an identical one again is not an error.
     Add(Service),
     /// Replaces the targets of a service.
-    Bind(Listen, Vec<Target>),
-    Remove(Listen),
+    Bind(ListenSpec, Vec<ServiceTarget>),
+    Remove(ListenSpec),
 }
 
 /// Handle of the task that owns the services. Cheap to clone.
@@ -62,7 +63,7 @@ pub enum ServiceChange {
 pub struct Services {
     changes: mpsc::Sender<(ServiceChange, Answer)>,
     status: watch::Receiver<Vec<ServiceStatus>>,
-    forwarded: watch::Receiver<Vec<Forwarded>>,
+    forwarded: watch::Receiver<Vec<ForwardedConnection>>,
 }
 
 impl Services {
@@ -77,10 +78,15 @@ impl Services {
         saved: Vec<Service>,
     ) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let (changes, requests) = mpsc::channel(1);
-        let worker = Worker {
+        let worker = ServiceWorker {
             services: Vec::new(),
-            resolver: Arc::new(Resolver::new(node.clone(), host.clone(), endpoints, domain)),
-            installed: Installed::new(node, host),
+            resolver: Arc::new(TargetResolver::new(
+                node.clone(),
+                host.clone(),
+                endpoints,
+                domain,
+            )),
+            installed: InstalledServices::new(node, host),
             host: host.clone(),
             store: Arc::clone(store),
             status: watch::Sender::default(),
@@ -107,7 +113,7 @@ impl Services {
     }
 
     /// Returns where the connections of all services go.
-    pub fn forwarded(&self) -> Vec<Forwarded> {
+    pub fn forwarded(&self) -> Vec<ForwardedConnection> {
         self.forwarded.borrow().clone()
     }
 
@@ -117,10 +123,10 @@ impl Services {
     }
 }
 
-struct Worker {
+struct ServiceWorker {
     services: Vec<Arc<WatchedService>>,
-    resolver: Arc<Resolver>,
-    installed: Installed,
+    resolver: Arc<TargetResolver>,
+    installed: InstalledServices,
     host: HostHandle,
     store: Arc<Store>,
     status: watch::Sender<Vec<ServiceStatus>>,
@@ -128,7 +134,7 @@ struct Worker {
     grace: Option<Instant>,
 }
 
-impl Worker {
+impl ServiceWorker {
     async fn run(
         mut self,
         saved: Vec<Service>,
@@ -220,7 +226,8 @@ impl Worker {
         }
     }
 
-    /// Brings kernel, relays and status in line with the services and with what is known about their targets.
+    /// Brings kernel, relays and status in line with the services and with what is known about
+    /// their targets.
     async fn refresh(&mut self) -> Result<(), NetError> {
         let services: Vec<_> = self
             .services

@@ -1,16 +1,18 @@
 //! Decides where the connections of a service go, and describes the result for the status. No I/O.
 //!
-//! A [`Planner`] combines a service with the host's state and with what is known about its targets. The resulting [`Plan`] lists the targets of each frontend, and whether the kernel or the relay forwards to them.
+//! A [`ServicePlanner`] combines a service with the host's state and with what is known about its
+//! targets. The resulting [`ServicePlan`] lists the targets of each frontend, and whether the
+//! kernel or the relay forwards to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weave_api_types::service::{ServiceStatus, TargetStatus};
 use weave_api_types::v1::services::ServiceKind;
-use weave_linux::service::rules::{Destination, Frontend};
-use weave_linux::service::{Kind, Listen, ListenScope, Protocol, Service};
+use weave_linux::service::rules::{Frontend, NatDestination};
+use weave_linux::service::{ListenScope, ListenSpec, Protocol, Service, ServiceDirection};
 
-use super::targets::Findings;
+use super::targets::TargetFindings;
 
 /// Settings that enable forwarding of IPv4 and of IPv6.
 const FORWARDING: [(&str, &str); 2] = [
@@ -32,7 +34,7 @@ pub(super) struct HostState {
 
 impl HostState {
     /// Returns the frontends of a service: each address and protocol at which it listens now.
-    pub(super) fn frontends(&self, listen: &Listen) -> BTreeSet<Frontend> {
+    pub(super) fn frontends(&self, listen: &ListenSpec) -> BTreeSet<Frontend> {
         self.addresses
             .iter()
             .filter(|(interface, ip)| self.is_in_scope(&listen.place, interface, *ip))
@@ -57,12 +59,15 @@ impl HostState {
     /// Returns the interfaces whose clients the kernel forwards.
     fn interfaces(&self, service: &Service) -> BTreeSet<String> {
         match service.kind {
-            Kind::Import => BTreeSet::from([self.bridge.clone()]),
-            Kind::Export | Kind::Route => &self.external - &self.shut_interfaces(service),
+            ServiceDirection::Import => BTreeSet::from([self.bridge.clone()]),
+            ServiceDirection::Export | ServiceDirection::Route => {
+                &self.external - &self.shut_interfaces(service)
+            }
         }
     }
 
-    /// Returns the interfaces to other machines that a service does not name, although it names one.
+    /// Returns the interfaces to other machines that a service does not name, although it names
+    /// one.
     fn shut_interfaces(&self, service: &Service) -> BTreeSet<String> {
         let ListenScope::Interface(named) = &service.listen.place else {
             return BTreeSet::new();
@@ -78,11 +83,11 @@ impl HostState {
 
 /// Route from this host to an address of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Route {
+pub(super) enum TargetRoute {
     /// The address belongs to this host.
     Local,
-    /// Through the bridge. For the listed protocols the target routes all its replies through this host, so the address
-    /// of the client need not be masqueraded.
+    /// Through the bridge. For the listed protocols the target routes all its replies through this
+    /// host, so the address of the client need not be masqueraded.
     Overlay(Vec<Protocol>),
     /// Through another interface.
     External,
@@ -91,34 +96,34 @@ pub(super) enum Route {
 }
 
 /// Decisions for one service.
-pub(super) struct Plan {
+pub(super) struct ServicePlan {
     /// Interfaces whose clients the kernel forwards.
     pub(super) interfaces: BTreeSet<String>,
     /// Whether clients at other interfaces are served too.
     pub(super) is_public: bool,
     /// Exceptions from `is_public`.
     pub(super) shut_interfaces: BTreeSet<String>,
-    pub(super) frontends: BTreeMap<Frontend, Choice>,
+    pub(super) frontends: BTreeMap<Frontend, FrontendTargets>,
     pub(super) status: ServiceStatus,
 }
 
 /// Targets of one frontend.
-pub(super) struct Choice {
+pub(super) struct FrontendTargets {
     pub(super) targets: Vec<SocketAddr>,
     /// The same targets if the kernel can forward to all of them; otherwise empty.
-    pub(super) in_kernel: Vec<Destination>,
+    pub(super) in_kernel: Vec<NatDestination>,
 }
 
 /// Input of the decisions for one service.
-pub(super) struct Planner<'a> {
+pub(super) struct ServicePlanner<'a> {
     pub(super) service: &'a Service,
     pub(super) host: &'a HostState,
-    pub(super) findings: &'a Findings,
-    pub(super) routes: BTreeMap<SocketAddr, Route>,
+    pub(super) findings: &'a TargetFindings,
+    pub(super) routes: BTreeMap<SocketAddr, TargetRoute>,
 }
 
-impl Planner<'_> {
-    pub(super) fn plan(&self) -> Plan {
+impl ServicePlanner<'_> {
+    pub(super) fn plan(&self) -> ServicePlan {
         let Self { service, host, .. } = self;
         let mut frontends = BTreeMap::new();
         let mut notes = BTreeSet::new();
@@ -139,21 +144,23 @@ impl Planner<'_> {
                     "the daemon relays {name}; the kernel is faster: sysctl {setting}=1"
                 ));
             }
-            frontends.insert(frontend, Choice { targets, in_kernel });
+            frontends.insert(frontend, FrontendTargets { targets, in_kernel });
         }
 
         let no_address = match service.kind {
-            Kind::Import => {
+            ServiceDirection::Import => {
                 "this host has no address on the weave network: run 'weave expose --for-services', \
                  unless 'weave doctor' says that the host is on hold or has no lease"
             }
-            Kind::Export | Kind::Route => "this host has no such address or interface at present",
+            ServiceDirection::Export | ServiceDirection::Route => {
+                "this host has no such address or interface at present"
+            }
         };
         let status = ServiceStatus {
             kind: match service.kind {
-                Kind::Export => ServiceKind::Export,
-                Kind::Import => ServiceKind::Import,
-                Kind::Route => ServiceKind::Route,
+                ServiceDirection::Export => ServiceKind::Export,
+                ServiceDirection::Import => ServiceKind::Import,
+                ServiceDirection::Route => ServiceKind::Route,
             },
             listen: service.listen.to_string(),
             targets: self.describe_targets(&frontends),
@@ -165,22 +172,23 @@ impl Planner<'_> {
             notes: notes.into_iter().collect(),
         };
 
-        Plan {
+        ServicePlan {
             interfaces: host.interfaces(service),
-            is_public: service.kind != Kind::Import,
+            is_public: service.kind != ServiceDirection::Import,
             shut_interfaces: host.shut_interfaces(service),
             frontends,
             status,
         }
     }
 
-    /// Returns the targets of a frontend: preferably those that are up, and among them those of the same address family.
-    /// If all are down, all are tried, so that the first one to return serves its clients before the next probe.
+    /// Returns the targets of a frontend: preferably those that are up, and among them those of the
+    /// same address family. If all are down, all are tried, so that the first one to return serves
+    /// its clients before the next probe.
     fn choose(&self, frontend: Frontend) -> Vec<SocketAddr> {
         let usable = self
             .routes
             .iter()
-            .filter(|(_, route)| !matches!(route, Route::Unusable(_)))
+            .filter(|(_, route)| !matches!(route, TargetRoute::Unusable(_)))
             .map(|(target, _)| *target);
         let best = usable
             .clone()
@@ -200,7 +208,7 @@ impl Planner<'_> {
 
     fn failure(&self, target: SocketAddr, protocol: Protocol) -> Option<String> {
         match self.routes.get(&target)? {
-            Route::Unusable(why) => Some(why.clone()),
+            TargetRoute::Unusable(why) => Some(why.clone()),
             _ => Some(
                 self.findings
                     .health
@@ -216,24 +224,29 @@ impl Planner<'_> {
         &self,
         (frontend, protocol): Frontend,
         address: SocketAddr,
-    ) -> Option<Destination> {
+    ) -> Option<NatDestination> {
         let keeps_client = match self.routes.get(&address)? {
             // The bridge sends no frame from the overlay back into it.
-            Route::Overlay(_) if self.service.kind == Kind::Import => return None,
-            Route::Overlay(returning) => returning.contains(&protocol),
-            Route::External => false,
-            Route::Local | Route::Unusable(_) => return None,
+            TargetRoute::Overlay(_) if self.service.kind == ServiceDirection::Import => {
+                return None;
+            }
+            TargetRoute::Overlay(returning) => returning.contains(&protocol),
+            TargetRoute::External => false,
+            TargetRoute::Local | TargetRoute::Unusable(_) => return None,
         };
 
         let is_translatable =
             frontend.is_ipv4() == address.is_ipv4() && !frontend.ip().is_loopback();
-        is_translatable.then_some(Destination {
+        is_translatable.then_some(NatDestination {
             address,
             keeps_client,
         })
     }
 
-    fn describe_targets(&self, frontends: &BTreeMap<Frontend, Choice>) -> Vec<TargetStatus> {
+    fn describe_targets(
+        &self,
+        frontends: &BTreeMap<Frontend, FrontendTargets>,
+    ) -> Vec<TargetStatus> {
         let mut all = Vec::new();
         for (position, target) in self.service.targets.iter().enumerate() {
             let named = TargetStatus {
@@ -250,14 +263,15 @@ impl Planner<'_> {
             };
 
             for address in addresses {
-                // Many servers listen on one address family only, which is no fault, so the other family is not shown.
+                // Many servers listen on one address family only, which is no fault, so the other
+                // family is not shown.
                 if !self.is_family_up(addresses, address.is_ipv4())
                     && self.is_family_up(addresses, address.is_ipv6())
                 {
                     continue;
                 }
 
-                let kept = Destination {
+                let kept = NatDestination {
                     address: *address,
                     keeps_client: true,
                 };
@@ -287,7 +301,8 @@ impl Planner<'_> {
             .any(|address| self.down(*address).is_none())
     }
 
-    /// Returns why an address is down; `None` if it is up. If only one of the two protocols fails, the text names it.
+    /// Returns why an address is down; `None` if it is up. If only one of the two protocols fails,
+    /// the text names it.
     fn down(&self, address: SocketAddr) -> Option<String> {
         let protocols = self.service.listen.protocols();
         let mut failures =

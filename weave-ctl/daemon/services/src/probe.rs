@@ -15,12 +15,12 @@ const TIME_LIMIT: Duration = Duration::from_secs(4);
 
 /// Reasons why an address is down for each protocol. The default is "up".
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Health {
+pub(super) struct TargetHealth {
     tcp: Option<ErrorKind>,
     udp: Option<ErrorKind>,
 }
 
-impl Health {
+impl TargetHealth {
     pub(super) fn failure(&self, protocol: Protocol) -> Option<ErrorKind> {
         match protocol {
             Protocol::Tcp => self.tcp,
@@ -29,9 +29,10 @@ impl Health {
     }
 }
 
-/// Probes one protocol, or both (`None`). With both, UDP is probed only if TCP fails: most servers have no UDP.
-pub(super) async fn health(address: SocketAddr, only: Option<Protocol>) -> Health {
-    let mut health = Health::default();
+/// Probes one protocol, or both (`None`). With both, UDP is probed only if TCP fails: most servers
+/// have no UDP.
+pub(super) async fn health(address: SocketAddr, only: Option<Protocol>) -> TargetHealth {
+    let mut health = TargetHealth::default();
     if only != Some(Protocol::Udp) {
         health.tcp = tcp(address).await.err().map(|error| error.kind());
     }
@@ -41,8 +42,8 @@ pub(super) async fn health(address: SocketAddr, only: Option<Protocol>) -> Healt
     health
 }
 
-/// Probes a TCP port. The server's SYN-ACK is answered with a reset instead of an ACK, as HAProxy does, so that the
-/// server program never sees a connection.
+/// Probes a TCP port. The server's SYN-ACK is answered with a reset instead of an ACK, as HAProxy
+/// does, so that the server program never sees a connection.
 async fn tcp(address: SocketAddr) -> io::Result<()> {
     let socket = tcp_socket(address)?;
     sockopt::set(&socket, libc::IPPROTO_TCP, libc::TCP_QUICKACK, 0)?;

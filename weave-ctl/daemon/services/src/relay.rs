@@ -1,5 +1,6 @@
-//! Userspace proxy for the connections that the kernel cannot forward: between IPv4 and IPv6, from and to loopback
-//! addresses, back to the interface they came from, and all of them while IP forwarding is off.
+//! Userspace proxy for the connections that the kernel cannot forward: between IPv4 and IPv6, from
+//! and to loopback addresses, back to the interface they came from, and all of them while IP
+//! forwarding is off.
 //!
 //! The target sees this host instead of the client, so the relay applies network policy itself.
 
@@ -20,22 +21,24 @@ use weave_linux::service::Protocol;
 use weave_linux::service::rules::Frontend;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
-use weave_sockets::{Claim, Key};
+use weave_sockets::{SocketClaim, SocketKey};
 use weave_types::sockopt;
 
-use super::sessions::Sessions;
+use super::sessions::RelaySessionTable;
 use weave_reconciler::policy::Enforced;
 
 /// First port of relays, above the kernel's default range for clients (`ip_local_port_range`).
 const FIRST_PORT: u16 = 61_000;
 /// Number of ports at which the search for a free one may begin.
 const PORTS: u16 = 4_000;
-/// TCP connections and UDP clients of all relays, limited so that they cannot use up the daemon's file descriptors. A
-/// session ends when its entry is dropped.
-static SESSIONS: Mutex<Sessions<oneshot::Sender<()>>> = Mutex::new(Sessions::new(4096));
+/// TCP connections and UDP clients of all relays, limited so that they cannot use up the daemon's
+/// file descriptors. A session ends when its entry is dropped.
+static SESSIONS: Mutex<RelaySessionTable<oneshot::Sender<()>>> =
+    Mutex::new(RelaySessionTable::new(4096));
 /// Time limit for connecting to a target.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after which a silent UDP client is forgotten, as in the kernel (`nf_conntrack_udp_timeout_stream`).
+/// Time after which a silent UDP client is forgotten, as in the kernel
+/// (`nf_conntrack_udp_timeout_stream`).
 const UDP_IDLE: Duration = Duration::from_secs(120);
 /// Delay after an error of a listening socket, which prevents a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
@@ -48,13 +51,14 @@ pub(super) struct Relay {
     /// Addresses to which new connections go in turn.
     pub(super) targets: watch::Sender<Vec<SocketAddr>>,
     _task: JoinSet<()>,
-    /// The rules that lead to the port outlive the daemon, so no other program may get it during a restart.
-    _claim: Claim,
+    /// The rules that lead to the port outlive the daemon, so no other program may get it during a
+    /// restart.
+    _claim: SocketClaim,
 }
 
 impl Relay {
-    /// Listens at the frontend's IP address, on a high port. The port is derived from the frontend's port, so that the
-    /// next daemon chooses the same one.
+    /// Listens at the frontend's IP address, on a high port. The port is derived from the
+    /// frontend's port, so that the next daemon chooses the same one.
     pub(super) fn start((frontend, protocol): Frontend, policy: &Enforced) -> io::Result<Self> {
         let targets = watch::Sender::default();
         let mut task = JoinSet::new();
@@ -88,7 +92,11 @@ impl Relay {
 }
 
 /// Opens a socket, and adds the task that serves it.
-fn listen(address: SocketAddr, balancer: Balancer, task: &mut JoinSet<()>) -> io::Result<Claim> {
+fn listen(
+    address: SocketAddr,
+    balancer: Balancer,
+    task: &mut JoinSet<()>,
+) -> io::Result<SocketClaim> {
     match balancer.protocol {
         Protocol::Tcp => {
             let (listener, claim) = weave_sockets::listen_tcp(address)?;
@@ -96,8 +104,9 @@ fn listen(address: SocketAddr, balancer: Balancer, task: &mut JoinSet<()>) -> io
             Ok(claim)
         }
         Protocol::Udp => {
-            let (socket, claim) =
-                weave_sockets::open(Key::Udp(address, 0), || std::net::UdpSocket::bind(address))?;
+            let (socket, claim) = weave_sockets::open(SocketKey::Udp(address, 0), || {
+                std::net::UdpSocket::bind(address)
+            })?;
             socket.set_nonblocking(true)?;
             task.spawn(serve_udp(Arc::new(UdpSocket::from_std(socket)?), balancer));
             Ok(claim)
@@ -115,9 +124,9 @@ struct Balancer {
 }
 
 impl Balancer {
-    /// Admits a new session to the next target; `None` if there is no target, or if network policy denies the next one. The
-    /// kernel does not try another target either.
-    async fn admit(&mut self, client: IpAddr) -> Option<Session> {
+    /// Admits a new session to the next target; `None` if there is no target, or if network policy
+    /// denies the next one. The kernel does not try another target either.
+    async fn admit(&mut self, client: IpAddr) -> Option<RelaySession> {
         let world = self.policy.wait_for(Option::is_some).await.ok()?.clone()?;
 
         self.count = self.count.wrapping_add(1);
@@ -134,7 +143,7 @@ impl Balancer {
         }
 
         let (entry, evicted) = oneshot::channel();
-        Some(Session {
+        Some(RelaySession {
             id: sessions().add((self.frontend_port, client), entry),
             frontend_port: self.frontend_port,
             client,
@@ -146,12 +155,12 @@ impl Balancer {
     }
 }
 
-fn sessions() -> MutexGuard<'static, Sessions<oneshot::Sender<()>>> {
+fn sessions() -> MutexGuard<'static, RelaySessionTable<oneshot::Sender<()>>> {
     SESSIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Permission to relay between a client and a target. Dropping it frees its place in [`SESSIONS`].
-struct Session {
+struct RelaySession {
     id: u64,
     frontend_port: u16,
     client: IpAddr,
@@ -161,7 +170,7 @@ struct Session {
     policy: watch::Receiver<Option<Arc<World>>>,
 }
 
-impl Session {
+impl RelaySession {
     /// Waits until the session is evicted from the session table, or network policy forbids it.
     async fn revoked(&mut self) {
         let allows = |world: &World| world.allows(self.client, self.target.ip(), self.port);
@@ -173,13 +182,14 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for RelaySession {
     fn drop(&mut self) {
         sessions().remove((self.frontend_port, self.client), self.id);
     }
 }
 
-/// Lets a socket's packets pass the rules for the bridge's addresses, and the ingress rules of this host's containers.
+/// Lets a socket's packets pass the rules for the bridge's addresses, and the ingress rules of this
+/// host's containers.
 fn trust(socket: &impl AsRawFd) -> io::Result<()> {
     let priority = mark::TRUSTED.cast_signed();
     sockopt::set(socket, libc::SOL_SOCKET, libc::SO_PRIORITY, priority)
@@ -226,7 +236,8 @@ async fn serve_tcp(listener: TcpListener, mut balancer: Balancer) {
                 None => false,
             };
             if !is_complete {
-                // The client gets a reset, so that it does not take the failure for the end of the data.
+                // The client gets a reset, so that it does not take the failure for the end of the
+                // data.
                 let _ = client.set_zero_linger();
             }
         });
@@ -262,7 +273,7 @@ impl Drop for UdpClient {
 
 /// Passes a target's datagrams to the client until the session is revoked or idle.
 async fn relay_replies(
-    mut session: Session,
+    mut session: RelaySession,
     server: Arc<UdpSocket>,
     (listener, client): (Arc<UdpSocket>, SocketAddr),
     used: Arc<Notify>,

@@ -4,7 +4,9 @@ use std::io::ErrorKind;
 use std::net::{TcpListener, UdpSocket};
 
 use crate::ServiceChange;
-use weave_linux::service::{Kind, Listen, ListenScope, Protocol, Service, Target};
+use weave_linux::service::{
+    ListenScope, ListenSpec, Protocol, Service, ServiceDirection, ServiceTarget,
+};
 use weave_node::RequestError::{self, BadRequest};
 
 use super::plan::HostState;
@@ -24,8 +26,8 @@ pub(super) fn apply(
     match change {
         ServiceChange::Add(mut service) => {
             match (service.kind, &service.listen.place) {
-                (Kind::Import, ListenScope::Bridge) => {}
-                (Kind::Import, _) => {
+                (ServiceDirection::Import, ListenScope::Bridge) => {}
+                (ServiceDirection::Import, _) => {
                     return Err(BadRequest(format!(
                         "an import is at this host's address on the weave network: give only the port, {}",
                         service.listen.port
@@ -65,8 +67,9 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Finds the service that the user means. Address and protocol may be omitted if only one service matches.
-fn find(list: &[Service], wanted: &Listen) -> Result<Listen, RequestError> {
+/// Finds the service that the user means. Address and protocol may be omitted if only one service
+/// matches.
+fn find(list: &[Service], wanted: &ListenSpec) -> Result<ListenSpec, RequestError> {
     // `ListenScope::Bridge` in `wanted` means that the user gave no address.
     let found: Vec<_> = list
         .iter()
@@ -100,7 +103,7 @@ fn check_port(port: u16, mesh_port: u16) -> Result<(), RequestError> {
     Ok(())
 }
 
-fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), RequestError> {
+fn check_targets(targets: &[ServiceTarget], mesh_port: u16) -> Result<(), RequestError> {
     if !(1..=MAX_TARGETS).contains(&targets.len()) {
         return Err(BadRequest(format!(
             "a service needs 1 to {MAX_TARGETS} targets"
@@ -112,8 +115,9 @@ fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), RequestError>
         .try_for_each(|target| check_port(target.port, mesh_port))
 }
 
-/// Checks that the address or interface exists, and that no other service or program uses the port there.
-fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(), RequestError> {
+/// Checks that the address or interface exists, and that no other service or program uses the port
+/// there.
+fn check_free(list: &[Service], listen: &ListenSpec, host: &HostState) -> Result<(), RequestError> {
     let frontends = host.frontends(listen);
     let needs_address = !matches!(listen.place, ListenScope::Bridge | ListenScope::Everywhere);
     if frontends.is_empty() && needs_address {

@@ -6,8 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// Port of a service, and address of one of its clients.
 pub(super) type Client = (u16, IpAddr);
 
-/// Sessions by client. When the table is full, a session is evicted: the busiest service is chosen, then its busiest client network, then the busiest address in that network, which loses its oldest session. So no client can shut others out, even with any number of IPv6 addresses.
-pub(super) struct Sessions<T> {
+/// Sessions by client. When the table is full, a session is evicted: the busiest service is chosen,
+/// then its busiest client network, then the busiest address in that network, which loses its
+/// oldest session. So no client can shut others out, even with any number of IPv6 addresses.
+pub(super) struct RelaySessionTable<T> {
     capacity: usize,
     /// Number of sessions so far, which is the latest ID.
     count: u64,
@@ -30,7 +32,7 @@ fn groups((port, address): Client) -> [Client; 3] {
     ]
 }
 
-impl<T> Sessions<T> {
+impl<T> RelaySessionTable<T> {
     pub(super) const fn new(capacity: usize) -> Self {
         Self {
             capacity,
@@ -101,7 +103,7 @@ mod tests {
             |n| (81, format!("fd00:9:{n:x}::1")),
         ];
         for flood in floods {
-            let mut sessions = Sessions::new(10);
+            let mut sessions = RelaySessionTable::new(10);
             let client = (80, "fd00::1".parse().unwrap());
             let mut ids = vec![sessions.add(client, ()), sessions.add(client, ())];
             for (port, address) in (0..100).map(flood) {

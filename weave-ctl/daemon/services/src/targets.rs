@@ -1,6 +1,7 @@
 //! Follows the targets of a service: their addresses, and whether servers answer there.
 //!
-//! A [`WatchedService`] runs one lookup task per target and one task for probes. They use the shared [`Resolver`], and publish their results as [`Findings`].
+//! A [`WatchedService`] runs one lookup task per target and one task for probes. They use the
+//! shared [`TargetResolver`], and publish their results as [`TargetFindings`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,14 +13,14 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use weave_endpoints::Endpoints;
-use weave_linux::service::{Kind, Protocol, Service, Target};
+use weave_linux::service::{Protocol, Service, ServiceDirection, ServiceTarget};
 use weave_linux::{NetError, container, ps};
-use weave_names::zone::{Ambiguous, Answer};
+use weave_names::zone::{AmbiguousName, ZoneAnswer};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 use weave_types::hostname::strip_domain;
 
-use super::probe::{self, Health};
+use super::probe::{self, TargetHealth};
 
 /// Interval of probes, and of lookups outside WeaveDNS. WeaveDNS reports its changes at once.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -35,14 +36,14 @@ type Lookup = Result<BTreeSet<SocketAddr>, String>;
 
 /// Knowledge about the targets of one service.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Findings {
+pub(super) struct TargetFindings {
     /// Lookups that have finished, by the position of their target.
     pub(super) lookups: BTreeMap<usize, Lookup>,
     /// Results of the latest probes.
-    pub(super) health: BTreeMap<SocketAddr, Health>,
+    pub(super) health: BTreeMap<SocketAddr, TargetHealth>,
 }
 
-impl Findings {
+impl TargetFindings {
     /// Returns the addresses of all targets.
     pub(super) fn addresses(&self) -> BTreeSet<SocketAddr> {
         self.lookups.values().flatten().flatten().copied().collect()
@@ -52,13 +53,13 @@ impl Findings {
 /// Service whose targets are followed until this value is dropped.
 pub(super) struct WatchedService {
     pub(super) service: Service,
-    findings: watch::Sender<Findings>,
+    findings: watch::Sender<TargetFindings>,
     _tasks: JoinSet<()>,
 }
 
 impl WatchedService {
-    pub(super) fn start(service: Service, resolver: Arc<Resolver>) -> Self {
-        let findings = watch::Sender::<Findings>::default();
+    pub(super) fn start(service: Service, resolver: Arc<TargetResolver>) -> Self {
+        let findings = watch::Sender::<TargetFindings>::default();
         let mut tasks = JoinSet::new();
         for (position, target) in service.targets.iter().cloned().enumerate() {
             let resolver = resolver.clone();
@@ -75,7 +76,7 @@ impl WatchedService {
         }
     }
 
-    pub(super) fn findings(&self) -> Findings {
+    pub(super) fn findings(&self) -> TargetFindings {
         self.findings.borrow().clone()
     }
 
@@ -92,8 +93,9 @@ impl WatchedService {
     }
 }
 
-/// Sources of addresses: WeaveDNS, the containers of this host, and the host's resolver, in this order.
-pub(super) struct Resolver {
+/// Sources of addresses: WeaveDNS, the containers of this host, and the host's resolver, in this
+/// order.
+pub(super) struct TargetResolver {
     /// Notified when the findings of any service have changed.
     pub(super) found: Notify,
     node: NodeHandle,
@@ -103,7 +105,7 @@ pub(super) struct Resolver {
     domain: Option<String>,
 }
 
-impl Resolver {
+impl TargetResolver {
     pub(super) fn new(
         node: NodeHandle,
         host: HostHandle,
@@ -122,10 +124,10 @@ impl Resolver {
     /// Keeps the lookup of one target up to date.
     async fn follow(
         self: Arc<Self>,
-        kind: Kind,
-        target: Target,
+        kind: ServiceDirection,
+        target: ServiceTarget,
         position: usize,
-        findings: watch::Sender<Findings>,
+        findings: watch::Sender<TargetFindings>,
     ) {
         let publish = |found| self.publish(found, target.port, position, &findings);
         if let Ok(ip) = target.host.parse() {
@@ -162,13 +164,14 @@ impl Resolver {
         }
     }
 
-    /// Records the addresses of the target at `position`, and wakes the worker if they have changed.
+    /// Records the addresses of the target at `position`, and wakes the worker if they have
+    /// changed.
     fn publish(
         &self,
         found: Result<Vec<IpAddr>, String>,
         port: u16,
         position: usize,
-        findings: &watch::Sender<Findings>,
+        findings: &watch::Sender<TargetFindings>,
     ) {
         let lookup: Lookup = found.map(|ips| {
             ips.into_iter()
@@ -184,8 +187,13 @@ impl Resolver {
         }
     }
 
-    /// Returns the answers for a name. After a start, it waits for those that other hosts have yet to send.
-    async fn lookup_in_weave_dns(&self, kind: Kind, host: &str) -> Result<Vec<Answer>, Ambiguous> {
+    /// Returns the answers for a name. After a start, it waits for those that other hosts have yet
+    /// to send.
+    async fn lookup_in_weave_dns(
+        &self,
+        kind: ServiceDirection,
+        host: &str,
+    ) -> Result<Vec<ZoneAnswer>, AmbiguousName> {
         let Some(domain) = &self.domain else {
             return Ok(Vec::new());
         };
@@ -200,7 +208,10 @@ impl Resolver {
 
         let found = self.node.zone().lookup(host, domain);
         // With host keys, no other host decides what a name such as `localhost` means here.
-        if kind == Kind::Import && strip_domain(host, domain).is_none() && self.has_host_keys() {
+        if kind == ServiceDirection::Import
+            && strip_domain(host, domain).is_none()
+            && self.has_host_keys()
+        {
             let mut own = found.unwrap_or_default();
             own.retain(|answer| answer.local);
             return Ok(own);
@@ -212,19 +223,21 @@ impl Resolver {
         self.node.zone().read().members.is_some()
     }
 
-    /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is available now; the inner
-    /// one, that the name does not exist.
+    /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is
+    /// available now; the inner one, that the name does not exist.
     async fn lookup_outside_weave_dns(
         &self,
-        kind: Kind,
+        kind: ServiceDirection,
         host: &str,
     ) -> Result<Result<Vec<IpAddr>, String>, String> {
         let container_ips = self.lookup_container(host).await;
         let name = host.trim_end_matches('.').to_ascii_lowercase();
         let is_ours = matches!(&self.domain, Some(domain) if name.ends_with(&format!(".{domain}")));
-        // An export must not resolve to a machine in the host's search domain while its container is stopped.
-        let is_external =
-            !is_ours && !host.contains(':') && (kind == Kind::Import || host.contains('.'));
+        // An export must not resolve to a machine in the host's search domain while its container
+        // is stopped.
+        let is_external = !is_ours
+            && !host.contains(':')
+            && (kind == ServiceDirection::Import || host.contains('.'));
 
         let mut unknown =
             "no such name in WeaveDNS, and no such attached container on this host".to_owned();
@@ -261,7 +274,7 @@ impl Resolver {
     }
 
     /// Probes all addresses of a service at intervals, and new ones at once.
-    async fn check(self: Arc<Self>, service: Service, findings: watch::Sender<Findings>) {
+    async fn check(self: Arc<Self>, service: Service, findings: watch::Sender<TargetFindings>) {
         let mut changes = findings.subscribe();
         let protocol = service.listen.protocol;
         let mut probes = FuturesUnordered::new();
@@ -304,7 +317,7 @@ async fn probe_after(
     address: SocketAddr,
     protocol: Option<Protocol>,
     delay: Duration,
-) -> (SocketAddr, Health) {
+) -> (SocketAddr, TargetHealth) {
     sleep(delay).await;
     (address, probe::health(address, protocol).await)
 }

@@ -1,6 +1,9 @@
-//! Answers to DNS queries from the local zone; decides which queries go to upstream servers (control.md 2.4).
+//! Answers to DNS queries from the local zone; decides which queries go to upstream servers
+//! (control.md 2.4).
 //!
-//! A [`ResponseBuilder`] writes the response straight into a buffer, without I/O. Its [`Verdict`] tells the server whether the query is answered, must be forwarded, or must wait.
+//! A [`ResponseBuilder`] writes the response straight into a buffer, without I/O. Its
+//! [`QueryVerdict`] tells the server whether the query is answered, must be forwarded, or must
+//! wait.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,21 +11,23 @@ use rand::Rng;
 use rand::seq::SliceRandom as _;
 
 use super::shadowing::OutsideNames;
-use super::wire::{self, Header, Query, Question, Transport, rcode};
-use weave_names::containers::Asker;
-use weave_names::gaps::Gaps;
-use weave_names::resolve::{Outcome, OutsideRival, Wanted};
+use super::wire::{self, DnsHeader, Query, Question, Transport, rcode};
+use weave_names::containers::DnsClient;
+use weave_names::gaps::ZoneGaps;
+use weave_names::resolve::{LookupOutcome, OutsideRival, WantedName};
 use weave_names::search::OutsideName;
-use weave_names::zone::{Answer, MAX_NAME, Zone, wire as wire_name};
+use weave_names::zone::{MAX_NAME, Zone, ZoneAnswer, wire as wire_name};
 use weave_types::address::IpNetwork;
 
 /// Maximum size of a UDP response to a client without EDNS (RFC 1035, 2.3.4), in bytes.
 const PLAIN_UDP: usize = 512;
-/// Maximum size of any UDP response, in bytes: limits the amplification of queries with a forged source address.
+/// Maximum size of any UDP response, in bytes: limits the amplification of queries with a forged
+/// source address.
 const MAX_UDP: usize = 4096;
 /// Maximum size of a TCP message, in bytes.
 const MAX_TCP: usize = u16::MAX as usize;
-/// Length of a record's fixed part if its owner is the question's name: pointer, type, class, TTL, length.
+/// Length of a record's fixed part if its owner is the question's name: pointer, type, class, TTL,
+/// length.
 const RECORD_HEAD: usize = 12;
 /// Domains of reverse lookups.
 const REVERSE: &[u8] = b"\x07in-addr\x04arpa\0";
@@ -43,7 +48,8 @@ pub struct LocalDomain {
 pub struct InvalidDomain(pub String);
 
 impl LocalDomain {
-    /// Creates a local domain. `domain` may end in a dot and is case-insensitive; `ttl` is in seconds.
+    /// Creates a local domain. `domain` may end in a dot and is case-insensitive; `ttl` is in
+    /// seconds.
     ///
     /// # Errors
     /// If `domain` is the root, or is not a valid DNS name.
@@ -58,9 +64,10 @@ impl LocalDomain {
         })
     }
 
-    /// Returns the settings for a server inside a container that also has Docker's DNS server. Docker allows dots in
-    /// the names of containers, so every name is tried in the local domain: `db.example.com` also stands for
-    /// `db.example.com.weave.local`. Unknown names are forwarded to Docker's server.
+    /// Returns the settings for a server inside a container that also has Docker's DNS server.
+    /// Docker allows dots in the names of containers, so every name is tried in the local domain:
+    /// `db.example.com` also stands for `db.example.com.weave.local`. Unknown names are forwarded
+    /// to Docker's server.
     #[must_use]
     pub(crate) fn beside_docker(self) -> Self {
         Self {
@@ -72,18 +79,18 @@ impl LocalDomain {
 
 /// Client of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Client {
+pub(crate) struct QueryClient {
     /// Protocol over which the query has arrived.
     pub(crate) transport: Transport,
     /// Subnet of the weave bridge that contains the client, if any.
     pub(crate) subnet: Option<IpNetwork>,
-    pub(crate) access: Access,
-    pub(crate) asker: Asker,
+    pub(crate) access: ClientAccess,
+    pub(crate) querier: DnsClient,
 }
 
 /// Names that a client may resolve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum ClientAccess {
     /// All names, including those of upstream servers: for containers and this host.
     Full,
     /// Only names of this cluster.
@@ -92,7 +99,7 @@ pub(crate) enum Access {
     Denied,
 }
 
-impl Client {
+impl QueryClient {
     fn shares_subnet_with(&self, addr: Option<Ipv4Addr>) -> bool {
         self.subnet
             .zip(addr)
@@ -111,8 +118,9 @@ impl Client {
 
 /// Outcome of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// Answered: the name exists in this cluster, but perhaps without records of the requested type.
+pub(crate) enum QueryVerdict {
+    /// Answered: the name exists in this cluster, but perhaps without records of the requested
+    /// type.
     Local,
     /// Answered: the name does not exist in this cluster.
     Missing,
@@ -137,10 +145,10 @@ pub(crate) enum Verdict {
 }
 
 /// Source of the answer for a name.
-enum Source {
+enum AnswerSource {
     Zone,
     OtherServer,
-    /// The asker is only on internal networks, and may not ask other servers.
+    /// The querier is only on internal networks, and may not ask other servers.
     Nobody,
     /// It depends on what the zone still lacks.
     Undecided,
@@ -151,8 +159,9 @@ enum Source {
 pub(crate) struct ResponseBuilder<R> {
     local: LocalDomain,
     rng: R,
-    chosen: Vec<Answer>,
-    /// Whether the last query skips Docker's server, which would only pass it on, or answer with another project's container.
+    chosen: Vec<ZoneAnswer>,
+    /// Whether the last query skips Docker's server, which would only pass it on, or answer with
+    /// another project's container.
     pub(crate) bypasses_docker: bool,
     /// Outside names that the last query waits for.
     pub(crate) unchecked: Vec<OutsideName>,
@@ -173,15 +182,16 @@ impl<R: Rng> ResponseBuilder<R> {
         }
     }
 
-    /// Writes the response to `out`, replacing its content. `out` stays empty for `Forward`, `Hold` and `Ignore`.
+    /// Writes the response to `out`, replacing its content. `out` stays empty for `Forward`, `Hold`
+    /// and `Ignore`.
     pub(crate) fn answer(
         &mut self,
         request: &[u8],
         zone: &Zone,
         outside: &OutsideNames,
-        client: Client,
+        client: QueryClient,
         out: &mut Vec<u8>,
-    ) -> Verdict {
+    ) -> QueryVerdict {
         out.clear();
         self.unchecked.clear();
         self.chosen.clear();
@@ -189,23 +199,23 @@ impl<R: Rng> ResponseBuilder<R> {
 
         let verdict = match client.access {
             // For a client without full access, `Forward` is turned into a refusal below.
-            Access::Denied => Verdict::Forward,
-            Access::Full | Access::Local => {
+            ClientAccess::Denied => QueryVerdict::Forward,
+            ClientAccess::Full | ClientAccess::Local => {
                 self.answer_locally(request, zone, outside, client, out)
             }
         };
-        if verdict != Verdict::Forward || client.access == Access::Full {
+        if verdict != QueryVerdict::Forward || client.access == ClientAccess::Full {
             return verdict;
         }
 
         match Query::read(request) {
             // The networks of the clients are not known yet either.
-            Ok(_) if matches!(zone.gaps, Gaps::Everything) => Verdict::Hold,
+            Ok(_) if matches!(zone.gaps, ZoneGaps::Everything) => QueryVerdict::Hold,
             Ok(query) if query.header.flags & wire::QR == 0 => {
                 put_head(out, query.header, query.question, rcode::REFUSED);
-                Verdict::Refused
+                QueryVerdict::Refused
             }
-            _ => Verdict::Ignore,
+            _ => QueryVerdict::Ignore,
         }
     }
 
@@ -214,20 +224,20 @@ impl<R: Rng> ResponseBuilder<R> {
         request: &[u8],
         zone: &Zone,
         outside: &OutsideNames,
-        client: Client,
+        client: QueryClient,
         out: &mut Vec<u8>,
-    ) -> Verdict {
+    ) -> QueryVerdict {
         let query = match Query::read(request) {
             Ok(query) if query.header.flags & wire::QR == 0 => query,
             Err(Some(header)) if header.flags & wire::QR == 0 => {
                 put_head(out, header, None, rcode::FORMERR);
-                return Verdict::Malformed;
+                return QueryVerdict::Malformed;
             }
-            _ => return Verdict::Ignore,
+            _ => return QueryVerdict::Ignore,
         };
         let Some(question) = query.question else {
             put_head(out, query.header, None, rcode::FORMERR);
-            return Verdict::Malformed;
+            return QueryVerdict::Malformed;
         };
 
         let mut buffer = [0; MAX_NAME];
@@ -237,29 +247,35 @@ impl<R: Rng> ResponseBuilder<R> {
         let name = buffer.get(..question.name.len()).unwrap_or_default();
 
         if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
-            return self.answer_reverse(&query, question, name, zone, client.asker, out);
+            return self.answer_reverse(&query, question, name, zone, client.querier, out);
         }
-        match self.find(name, zone, outside, client.asker) {
-            Source::Zone => return self.answer_local_name(&query, question, client, out),
-            Source::Nobody => return put_no_exit(&query, out),
-            Source::Undecided => return Verdict::Hold,
-            Source::OtherServer => {}
+        match self.find(name, zone, outside, client.querier) {
+            AnswerSource::Zone => return self.answer_local_name(&query, question, client, out),
+            AnswerSource::Nobody => return put_no_exit(&query, out),
+            AnswerSource::Undecided => return QueryVerdict::Hold,
+            AnswerSource::OtherServer => {}
         }
 
         if query.header.flags & wire::OPCODE != 0 {
             put_head(out, query.header, Some(question), rcode::NOTIMP);
-            return Verdict::Malformed;
+            return QueryVerdict::Malformed;
         }
-        Verdict::Forward
+        QueryVerdict::Forward
     }
 
     /// Collects the answers for a lower-cased name (control.md 2.9).
-    fn find(&mut self, name: &[u8], zone: &Zone, outside: &OutsideNames, asker: Asker) -> Source {
+    fn find(
+        &mut self,
+        name: &[u8],
+        zone: &Zone,
+        outside: &OutsideNames,
+        querier: DnsClient,
+    ) -> AnswerSource {
         let domain = &self.local.domain;
         let beside_docker = self.local.beside_docker;
         let is_inside = ends_with(name, domain);
         let end: &[u8] = if is_inside { domain } else { b"\0" };
-        let mut wanted = Wanted {
+        let mut wanted = WantedName {
             head: name.strip_suffix(end).unwrap_or_default(),
             domain,
             is_inside,
@@ -272,36 +288,39 @@ impl<R: Rng> ResponseBuilder<R> {
             wanted.rival = OutsideRival::InRule;
         }
 
-        let mut outcome = zone.resolve(wanted, asker, &mut self.chosen);
+        let mut outcome = zone.resolve(wanted, querier, &mut self.chosen);
 
-        let rivals = outside.rivals(zone, wanted, asker, rules, &self.chosen);
+        let rivals = outside.rivals(zone, wanted, querier, rules, &self.chosen);
         if !rivals.unchecked.is_empty() {
             // Docker's server would take a replica on this host for the outside name.
             self.bypasses_docker = zone.containers.has_name(wanted.head);
             self.unchecked = rivals.unchecked;
-            return Source::Undecided;
+            return AnswerSource::Undecided;
         }
 
         if rivals.exists {
             wanted.rival = OutsideRival::Exists;
-            outcome = zone.resolve(wanted, asker, &mut self.chosen);
+            outcome = zone.resolve(wanted, querier, &mut self.chosen);
         }
 
         let is_ours = is_inside || (!wanted.is_outside() && !beside_docker);
         match outcome {
-            Outcome::Undecided => Source::Undecided,
-            Outcome::Foreign if wanted.is_outside() => {
+            LookupOutcome::Undecided => AnswerSource::Undecided,
+            LookupOutcome::Foreign if wanted.is_outside() => {
                 self.bypasses_docker = true;
-                Source::OtherServer
+                AnswerSource::OtherServer
             }
-            Outcome::Missing if !is_ours => {
-                let forwarders = zone.forwarders_of_docker(wanted, asker);
+            LookupOutcome::Missing if !is_ours => {
+                let forwarders = zone.forwarders_of_docker(wanted, querier);
                 self.bypasses_docker =
                     forwarders.is_some_and(|servers| outside.servers().eq(servers.iter().copied()));
-                Source::OtherServer
+                AnswerSource::OtherServer
             }
-            Outcome::NoExit if !is_ours => Source::Nobody,
-            Outcome::Found | Outcome::Foreign | Outcome::Missing | Outcome::NoExit => Source::Zone,
+            LookupOutcome::NoExit if !is_ours => AnswerSource::Nobody,
+            LookupOutcome::Found
+            | LookupOutcome::Foreign
+            | LookupOutcome::Missing
+            | LookupOutcome::NoExit => AnswerSource::Zone,
         }
     }
 
@@ -309,16 +328,16 @@ impl<R: Rng> ResponseBuilder<R> {
         &mut self,
         query: &Query<'_>,
         question: Question<'_>,
-        client: Client,
+        client: QueryClient,
         out: &mut Vec<u8>,
-    ) -> Verdict {
+    ) -> QueryVerdict {
         if self.chosen.is_empty() || query.header.counts[0] != 1 {
             return put_nxdomain(query, question, out);
         }
 
         put_head(out, query.header, Some(question), rcode::OK);
         let mut flags = wire::AA;
-        let (length, has_type): (_, fn(&Answer) -> bool) = match question.kind {
+        let (length, has_type): (_, fn(&ZoneAnswer) -> bool) = match question.kind {
             wire::A => (4, |answer| answer.addr.is_some()),
             wire::AAAA => (16, |answer| answer.ipv6.is_some()),
             _ => (0, |_| false),
@@ -344,12 +363,13 @@ impl<R: Rng> ResponseBuilder<R> {
         }
 
         finish_header(out, flags, fit);
-        Verdict::Local
+        QueryVerdict::Local
     }
 
-    /// Selects the reachable addresses of one type, or all if none is reachable. The order is random for each query. On
-    /// the default network, addresses in the client's subnet come first, then those of this host.
-    fn choose(&mut self, client: Client, has_type: fn(&Answer) -> bool) {
+    /// Selects the reachable addresses of one type, or all if none is reachable. The order is
+    /// random for each query. On the default network, addresses in the client's subnet come first,
+    /// then those of this host.
+    fn choose(&mut self, client: QueryClient, has_type: fn(&ZoneAnswer) -> bool) {
         let some_reachable = self.chosen.iter().any(|a| has_type(a) && a.reachable);
         self.chosen
             .retain(|a| has_type(a) && (a.reachable || !some_reachable));
@@ -366,9 +386,9 @@ impl<R: Rng> ResponseBuilder<R> {
         question: Question<'_>,
         name: &[u8],
         zone: &Zone,
-        asker: Asker,
+        querier: DnsClient,
         out: &mut Vec<u8>,
-    ) -> Verdict {
+    ) -> QueryVerdict {
         let address = if query.header.counts[0] == 1 && question.kind == wire::PTR {
             address(name)
         } else {
@@ -378,29 +398,29 @@ impl<R: Rng> ResponseBuilder<R> {
             return put_nxdomain(query, question, out);
         };
 
-        let hostname = match zone.name_of(address, asker, &self.local.domain) {
+        let hostname = match zone.name_of(address, querier, &self.local.domain) {
             Ok(hostname) => hostname,
-            Err(Outcome::Undecided) => return Verdict::Hold,
-            Err(Outcome::NoExit) => return put_no_exit(query, out),
-            Err(_) => return Verdict::Forward,
+            Err(LookupOutcome::Undecided) => return QueryVerdict::Hold,
+            Err(LookupOutcome::NoExit) => return put_no_exit(query, out),
+            Err(_) => return QueryVerdict::Forward,
         };
 
         put_head(out, query.header, Some(question), rcode::OK);
         put_record(out, wire::PTR, self.local.ttl, &hostname);
         finish_header(out, wire::AA, 1);
-        Verdict::Reverse
+        QueryVerdict::Reverse
     }
 }
 
 /// Writes the response that Docker gives to a container on internal networks for an outside name.
-fn put_no_exit(query: &Query<'_>, out: &mut Vec<u8>) -> Verdict {
+fn put_no_exit(query: &Query<'_>, out: &mut Vec<u8>) -> QueryVerdict {
     put_head(out, query.header, query.question, rcode::SERVFAIL);
-    Verdict::Refused
+    QueryVerdict::Refused
 }
 
-fn put_nxdomain(query: &Query<'_>, question: Question<'_>, out: &mut Vec<u8>) -> Verdict {
+fn put_nxdomain(query: &Query<'_>, question: Question<'_>, out: &mut Vec<u8>) -> QueryVerdict {
     put_head(out, query.header, Some(question), rcode::NXDOMAIN);
-    Verdict::Missing
+    QueryVerdict::Missing
 }
 
 /// Writes a SERVFAIL response.
@@ -472,9 +492,14 @@ fn ipv4_address(name: &[u8]) -> Option<Ipv4Addr> {
 }
 
 /// Writes the header of a response without records, and the question.
-fn put_head(out: &mut Vec<u8>, query_header: Header, question: Option<Question<'_>>, rcode: u16) {
+fn put_head(
+    out: &mut Vec<u8>,
+    query_header: DnsHeader,
+    question: Option<Question<'_>>,
+    rcode: u16,
+) {
     let copied = query_header.flags & (wire::OPCODE | wire::RD | wire::CD);
-    let header = Header {
+    let header = DnsHeader {
         id: query_header.id,
         flags: wire::QR | wire::RA | copied | rcode,
         counts: [question.is_some().into(), 0, 0, 0],

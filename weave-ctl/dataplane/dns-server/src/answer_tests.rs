@@ -1,4 +1,5 @@
-//! Tests of the answers to DNS queries, without sockets. Another implementation (hickory) parses the responses.
+//! Tests of the answers to DNS queries, without sockets. Another implementation (hickory) parses
+//! the responses.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -12,31 +13,33 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use weave_types::name::PeerName;
 
-use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_servfail};
+use super::answer::{
+    ClientAccess, LocalDomain, QueryClient, QueryVerdict, ResponseBuilder, put_servfail,
+};
 use super::cache::put_answer;
 use crate::shadowing::OutsideNames;
 use crate::wire::Transport;
-use weave_names::containers::{Asker, Container, Membership};
-use weave_names::entry::{NameScope, Tags};
-use weave_names::gaps::{Expected, Gaps};
-use weave_names::zone::{Answer, Zone};
+use weave_names::containers::{Container, DnsClient, NetworkMembership};
+use weave_names::entry::{EntryTags, NameScope};
+use weave_names::gaps::{ExpectedNames, ZoneGaps};
+use weave_names::zone::{Zone, ZoneAnswer};
 
-const UDP: Client = Client {
+const UDP: QueryClient = QueryClient {
     transport: Transport::Udp,
     subnet: None,
-    access: Access::Full,
-    asker: Asker::Address(IpAddr::V4(Ipv4Addr::new(10, 32, 0, 99))),
+    access: ClientAccess::Full,
+    querier: DnsClient::Address(IpAddr::V4(Ipv4Addr::new(10, 32, 0, 99))),
 };
 
-fn answer_with(addr: [u8; 4]) -> Answer {
-    Answer {
+fn answer_with(addr: [u8; 4]) -> ZoneAnswer {
+    ZoneAnswer {
         addr: Some(addr.into()),
         ipv6: None,
         origin: PeerName::from_u64(1).unwrap(),
         scope: NameScope::Plain,
         local: false,
         reachable: true,
-        tags: Tags::default(),
+        tags: EntryTags::default(),
     }
 }
 
@@ -60,7 +63,7 @@ fn zone() -> Zone {
     zone.set("a.sub.weave.local.", vec![answer_with([10, 32, 0, 8])]);
     zone.set_reverse(
         [10, 32, 0, 7].into(),
-        Some(("Seven.weave.local.", NameScope::Plain, Tags::default())),
+        Some(("Seven.weave.local.", NameScope::Plain, EntryTags::default())),
     );
     let many = (0..50).map(|i| answer_with([10, 32, 1, i])).collect();
     zone.set("many.weave.local.", many);
@@ -68,7 +71,7 @@ fn zone() -> Zone {
 }
 
 /// Returns the response as parsed by hickory.
-fn respond_to(request: &Message, client: Client) -> (Verdict, Message) {
+fn respond_to(request: &Message, client: QueryClient) -> (QueryVerdict, Message) {
     let mut out = Vec::new();
     let request = request.to_vec().unwrap();
     let verdict = builder(1).answer(
@@ -95,11 +98,11 @@ fn addresses(message: &Message) -> Vec<Ipv4Addr> {
 #[test]
 fn ipv6_addresses_of_names() {
     let mut zone = zone();
-    let both = Answer {
+    let both = ZoneAnswer {
         ipv6: Some("fd77::7".parse().unwrap()),
         ..answer_with([10, 32, 0, 7])
     };
-    let given = Answer {
+    let given = ZoneAnswer {
         addr: None,
         ipv6: Some("fd00:1::5".parse().unwrap()),
         ..answer_with([0; 4])
@@ -108,14 +111,14 @@ fn ipv6_addresses_of_names() {
     zone.set("six.weave.local.", vec![given]);
     zone.set_reverse(
         "fd00:1::5".parse().unwrap(),
-        Some(("Six.weave.local.", NameScope::Plain, Tags::default())),
+        Some(("Six.weave.local.", NameScope::Plain, EntryTags::default())),
     );
 
     let mut out = Vec::new();
     let mut resolve = |name: &str, kind| {
         let request = query(name, kind).to_vec().unwrap();
         let verdict = builder(1).answer(&request, &zone, &OutsideNames::default(), UDP, &mut out);
-        if verdict == Verdict::Forward {
+        if verdict == QueryVerdict::Forward {
             return None;
         }
         let message = Message::from_vec(&out).unwrap();
@@ -165,16 +168,16 @@ fn unknown_names_are_forwarded_beside_docker() {
     let longest = ["a"; 125].join(".");
 
     for (name, verdict) in [
-        ("seven.", Verdict::Local),
-        ("A.Sub.", Verdict::Local),
-        ("seven.weave.local.", Verdict::Local),
-        ("eight.weave.local.", Verdict::Missing),
-        ("eight.", Verdict::Forward),
-        ("sub.", Verdict::Forward),
-        ("example.com.", Verdict::Forward),
-        (".", Verdict::Forward),
-        (&longest, Verdict::Forward),
-        ("7.0.32.10.in-addr.arpa.", Verdict::Missing),
+        ("seven.", QueryVerdict::Local),
+        ("A.Sub.", QueryVerdict::Local),
+        ("seven.weave.local.", QueryVerdict::Local),
+        ("eight.weave.local.", QueryVerdict::Missing),
+        ("eight.", QueryVerdict::Forward),
+        ("sub.", QueryVerdict::Forward),
+        ("example.com.", QueryVerdict::Forward),
+        (".", QueryVerdict::Forward),
+        (&longest, QueryVerdict::Forward),
+        ("7.0.32.10.in-addr.arpa.", QueryVerdict::Missing),
     ] {
         let request = query(name, RecordType::A).to_vec().unwrap();
         let found = builder.answer(
@@ -189,10 +192,10 @@ fn unknown_names_are_forwarded_beside_docker() {
 }
 
 /// Parses an entry of the form `SCOPE LAST_BYTE`, in the notation of the test below.
-fn scoped_answer(entry: &str) -> Answer {
+fn scoped_answer(entry: &str) -> ZoneAnswer {
     let (scope, last) = entry.split_once(' ').unwrap();
 
-    Answer {
+    ZoneAnswer {
         scope: if scope == "old" {
             NameScope::WeaveNet
         } else {
@@ -207,19 +210,20 @@ fn scoped_answer(entry: &str) -> Answer {
 fn member(project: &str, network: &str, name: &str, last: u8) -> Container {
     Container {
         scope: NameScope::of(project),
-        networks: vec![Membership {
+        networks: vec![NetworkMembership {
             network: network.to_owned(),
             names: vec![name.to_owned()],
             addresses: vec![[172, 18, 0, last].into()],
-            ..Membership::default()
+            ..NetworkMembership::default()
         }],
         ..Container::default()
     }
 }
 
-/// The last byte of an address is its number here. `old` stands for Weave Net, and `!` for a container of this host.
+/// The last byte of an address is its number here. `old` stands for Weave Net, and `!` for a
+/// container of this host.
 #[test]
-fn each_asker_gets_the_names_of_one_scope() {
+fn each_querier_gets_the_names_of_one_scope() {
     let mut zone = Zone::default();
     for (name, entries) in [
         ("db", "shop 1, shop 2, blog! 3"),
@@ -249,11 +253,11 @@ fn each_asker_gets_the_names_of_one_scope() {
 
     let local = LocalDomain::new("weave.local", 1).unwrap().beside_docker();
     let mut builder = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
-    let mut ask = |zone: &Zone, asker: &str, name: &str| {
-        let asker = if asker == "?" {
-            Asker::Unknown
+    let mut ask = |zone: &Zone, querier: &str, name: &str| {
+        let querier = if querier == "?" {
+            DnsClient::Unknown
         } else {
-            Asker::container(asker)
+            DnsClient::container(querier)
         };
         let request = query(&format!("{name}."), RecordType::A).to_vec().unwrap();
         let mut out = Vec::new();
@@ -261,12 +265,12 @@ fn each_asker_gets_the_names_of_one_scope() {
             &request,
             zone,
             &OutsideNames::default(),
-            Client { asker, ..UDP },
+            QueryClient { querier, ..UDP },
             &mut out,
         ) {
-            Verdict::Forward if builder.bypasses_docker => "the Internet".to_owned(),
-            Verdict::Hold => "later".to_owned(),
-            Verdict::Forward => "Docker".to_owned(),
+            QueryVerdict::Forward if builder.bypasses_docker => "the Internet".to_owned(),
+            QueryVerdict::Hold => "later".to_owned(),
+            QueryVerdict::Forward => "Docker".to_owned(),
             _ => {
                 let found = addresses(&Message::from_vec(&out).unwrap());
                 let found: BTreeSet<_> = found.iter().map(|ip| ip.octets()[3]).collect();
@@ -279,7 +283,7 @@ fn each_asker_gets_the_names_of_one_scope() {
         }
     };
 
-    for (asker, name, expected) in [
+    for (querier, name, expected) in [
         ("shop", "db", "1 2"),
         ("blog", "DB.weave.local", "3"),
         ("wiki", "db", ""),
@@ -307,7 +311,11 @@ fn each_asker_gets_the_names_of_one_scope() {
         ("shop", "cache.weave.local", ""),
         ("wiki", "cache", ""),
     ] {
-        assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
+        assert_eq!(
+            ask(&zone, querier, name),
+            expected,
+            "{querier} asks for {name}"
+        );
     }
 
     zone.containers.set("private", None);
@@ -323,68 +331,128 @@ fn names_and_types() {
     use RecordType as T;
     use ResponseCode as R;
     for (name, kind, verdict, code, count) in [
-        ("seven.weave.local.", T::A, Verdict::Local, R::NoError, 1),
-        ("sEVEN.WEAVE.locaL.", T::A, Verdict::Local, R::NoError, 1),
-        ("seven.", T::A, Verdict::Local, R::NoError, 1),
-        ("a.sub.weave.local.", T::A, Verdict::Local, R::NoError, 1),
-        ("seven.weave.local.", T::AAAA, Verdict::Local, R::NoError, 0),
-        ("seven.weave.local.", T::SRV, Verdict::Local, R::NoError, 0),
-        ("seven.weave.local.", T::MX, Verdict::Local, R::NoError, 0),
-        ("seven.weave.local.", T::ANY, Verdict::Local, R::NoError, 0),
-        ("eight.weave.local.", T::A, Verdict::Missing, R::NXDomain, 0),
+        (
+            "seven.weave.local.",
+            T::A,
+            QueryVerdict::Local,
+            R::NoError,
+            1,
+        ),
+        (
+            "sEVEN.WEAVE.locaL.",
+            T::A,
+            QueryVerdict::Local,
+            R::NoError,
+            1,
+        ),
+        ("seven.", T::A, QueryVerdict::Local, R::NoError, 1),
+        (
+            "a.sub.weave.local.",
+            T::A,
+            QueryVerdict::Local,
+            R::NoError,
+            1,
+        ),
+        (
+            "seven.weave.local.",
+            T::AAAA,
+            QueryVerdict::Local,
+            R::NoError,
+            0,
+        ),
+        (
+            "seven.weave.local.",
+            T::SRV,
+            QueryVerdict::Local,
+            R::NoError,
+            0,
+        ),
+        (
+            "seven.weave.local.",
+            T::MX,
+            QueryVerdict::Local,
+            R::NoError,
+            0,
+        ),
+        (
+            "seven.weave.local.",
+            T::ANY,
+            QueryVerdict::Local,
+            R::NoError,
+            0,
+        ),
         (
             "eight.weave.local.",
-            T::AAAA,
-            Verdict::Missing,
+            T::A,
+            QueryVerdict::Missing,
             R::NXDomain,
             0,
         ),
-        ("sub.weave.local.", T::A, Verdict::Missing, R::NXDomain, 0),
-        ("weave.local.", T::A, Verdict::Missing, R::NXDomain, 0),
-        ("eight.", T::A, Verdict::Missing, R::NXDomain, 0),
+        (
+            "eight.weave.local.",
+            T::AAAA,
+            QueryVerdict::Missing,
+            R::NXDomain,
+            0,
+        ),
+        (
+            "sub.weave.local.",
+            T::A,
+            QueryVerdict::Missing,
+            R::NXDomain,
+            0,
+        ),
+        ("weave.local.", T::A, QueryVerdict::Missing, R::NXDomain, 0),
+        ("eight.", T::A, QueryVerdict::Missing, R::NXDomain, 0),
         (
             "7.0.32.10.in-addr.arpa.",
             T::PTR,
-            Verdict::Reverse,
+            QueryVerdict::Reverse,
             R::NoError,
             1,
         ),
         (
             "7.0.32.10.IN-ADDR.ARPA.",
             T::PTR,
-            Verdict::Reverse,
+            QueryVerdict::Reverse,
             R::NoError,
             1,
         ),
         (
             "7.0.32.10.in-addr.arpa.",
             T::A,
-            Verdict::Missing,
+            QueryVerdict::Missing,
             R::NXDomain,
             0,
         ),
         (
             "32.10.in-addr.arpa.",
             T::PTR,
-            Verdict::Missing,
+            QueryVerdict::Missing,
             R::NXDomain,
             0,
         ),
         (
             "07.0.32.10.in-addr.arpa.",
             T::PTR,
-            Verdict::Missing,
+            QueryVerdict::Missing,
             R::NXDomain,
             0,
         ),
         (
             "256.0.32.10.in-addr.arpa.",
             T::PTR,
-            Verdict::Missing,
+            QueryVerdict::Missing,
             R::NXDomain,
             0,
         ),
-        ("in-addr.arpa.", T::PTR, Verdict::Missing, R::NXDomain, 0),
+        (
+            "in-addr.arpa.",
+            T::PTR,
+            QueryVerdict::Missing,
+            R::NXDomain,
+            0,
+        ),
     ] {
         let asked = query(name, kind);
         let (got, message) = respond_to(&asked, UDP);
@@ -449,7 +517,7 @@ fn other_names_are_forwarded() {
         let mut out = vec![1];
         let request = query(name, kind).to_vec().unwrap();
         let verdict = builder(1).answer(&request, &zone(), &OutsideNames::default(), UDP, &mut out);
-        assert_eq!((verdict, out.len()), (Verdict::Forward, 0), "{name}");
+        assert_eq!((verdict, out.len()), (QueryVerdict::Forward, 0), "{name}");
     }
 
     // The bytes of the domain start inside a label here.
@@ -463,7 +531,7 @@ fn other_names_are_forwarded() {
             UDP,
             &mut Vec::new()
         ),
-        Verdict::Forward
+        QueryVerdict::Forward
     );
 }
 
@@ -496,7 +564,7 @@ fn responses_fit_the_clients_limit() {
             &bytes,
             &zone(),
             &OutsideNames::default(),
-            Client { transport, ..UDP },
+            QueryClient { transport, ..UDP },
             &mut out,
         );
         let message = Message::from_vec(&out).unwrap();
@@ -522,8 +590,8 @@ fn responses_fit_the_clients_limit() {
 #[test]
 fn local_addresses_come_first_in_random_order() {
     let mut zone = Zone::default();
-    let all: Vec<Answer> = (0..6)
-        .map(|i| Answer {
+    let all: Vec<ZoneAnswer> = (0..6)
+        .map(|i| ZoneAnswer {
             local: i < 2,
             ..answer_with([10, 32, 0, i])
         })
@@ -551,8 +619,8 @@ fn local_addresses_come_first_in_random_order() {
     }
     assert_eq!((firsts, thirds), ([0, 1].into(), [2, 3, 4, 5].into()));
 
-    let tags = Tags::of("#ns=#net=back,10.32.0.0/22").unwrap();
-    let on_network = |answer: &Answer| Answer {
+    let tags = EntryTags::of("#ns=#net=back,10.32.0.0/22").unwrap();
+    let on_network = |answer: &ZoneAnswer| ZoneAnswer {
         tags: tags.clone(),
         ..answer.clone()
     };
@@ -564,9 +632,9 @@ fn local_addresses_come_first_in_random_order() {
         Some(("client.weave.local.", NameScope::Plain, tags)),
     );
 
-    let asker = Asker::Address(address);
+    let querier = DnsClient::Address(address);
     let firsts: BTreeSet<_> = (0..200)
-        .map(|_| resolve(&named, Client { asker, ..UDP })[0])
+        .map(|_| resolve(&named, QueryClient { querier, ..UDP })[0])
         .collect();
     assert_eq!(
         firsts.len(),
@@ -574,7 +642,7 @@ fn local_addresses_come_first_in_random_order() {
         "no replica is preferred on a named network"
     );
 
-    let near = Client {
+    let near = QueryClient {
         subnet: Some("10.32.0.5/31".parse().unwrap()),
         ..UDP
     };
@@ -582,7 +650,7 @@ fn local_addresses_come_first_in_random_order() {
     assert_eq!(BTreeSet::from([got[0], got[1]]), [4, 5].into(), "{got:?}");
 
     let gone = |reachable: fn(u8) -> bool| {
-        let set = |a: &Answer| Answer {
+        let set = |a: &ZoneAnswer| ZoneAnswer {
             reachable: reachable(a.addr.unwrap().octets()[3]),
             ..a.clone()
         };
@@ -603,7 +671,7 @@ fn local_addresses_come_first_in_random_order() {
 }
 
 /// Returns the verdict on a query over UDP, and the response, both without parsing them.
-fn answer_bytes(request: &[u8]) -> (Verdict, Vec<u8>) {
+fn answer_bytes(request: &[u8]) -> (QueryVerdict, Vec<u8>) {
     let mut out = Vec::new();
     let verdict = builder(1).answer(request, &zone(), &OutsideNames::default(), UDP, &mut out);
 
@@ -621,10 +689,10 @@ fn malformed_queries() {
 
     assert_eq!(
         with(&|r| r[2] |= 0x80),
-        (Verdict::Ignore, vec![]),
+        (QueryVerdict::Ignore, vec![]),
         "a response"
     );
-    assert_eq!(answer_bytes(&good[..11]), (Verdict::Ignore, vec![]));
+    assert_eq!(answer_bytes(&good[..11]), (QueryVerdict::Ignore, vec![]));
 
     for (request, what) in [
         (with(&|r| r[5] = 0), "no question"),
@@ -633,7 +701,11 @@ fn malformed_queries() {
         (answer_bytes(&good[..good.len() - 1]), "cut off"),
     ] {
         let (verdict, out) = request;
-        assert_eq!((verdict, out.len()), (Verdict::Malformed, 12), "{what}");
+        assert_eq!(
+            (verdict, out.len()),
+            (QueryVerdict::Malformed, 12),
+            "{what}"
+        );
         let message = Message::from_vec(&out).unwrap();
         assert_eq!(
             message.metadata.response_code,
@@ -647,16 +719,16 @@ fn malformed_queries() {
         r.extend(question);
         r[5] = 2;
     });
-    assert_eq!((two.0, two.1[3] & 15), (Verdict::Missing, 3));
+    assert_eq!((two.0, two.1[3] & 15), (QueryVerdict::Missing, 3));
 
     // Other operation codes: local names are answered all the same, others get NOTIMP.
-    assert_eq!(with(&|r| r[2] |= 0x28).0, Verdict::Local);
+    assert_eq!(with(&|r| r[2] |= 0x28).0, QueryVerdict::Local);
     let mut update = query("example.com.", RecordType::A).to_vec().unwrap();
     update[2] |= 0x28;
     let (verdict, out) = answer_bytes(&update);
     assert_eq!(
         (verdict, out[2] & 0x78, out[3] & 15),
-        (Verdict::Malformed, 0x28, 4)
+        (QueryVerdict::Malformed, 0x28, 4)
     );
 }
 
@@ -689,7 +761,7 @@ fn local_domains() {
         UDP,
         &mut Vec::new(),
     );
-    assert_eq!(verdict, Verdict::Missing);
+    assert_eq!(verdict, QueryVerdict::Missing);
 }
 
 #[test]
@@ -735,19 +807,19 @@ fn mangled() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
-    /// Hostile input causes no panic, no answer to a response and no response larger than the client accepts. Each
-    /// response has the client's ID; malformed queries get only a header.
+    /// Hostile input causes no panic, no answer to a response and no response larger than the
+    /// client accepts. Each response has the client's ID; malformed queries get only a header.
     #[test]
     fn hostile_queries(request in prop_oneof![prop::collection::vec(any::<u8>(), 0..600), mangled()], tcp: bool) {
         let transport = if tcp { Transport::Tcp } else { Transport::Udp };
         let mut out = Vec::new();
-        let verdict = builder(1).answer(&request, &zone(), &OutsideNames::default(), Client { transport, ..UDP }, &mut out);
-        prop_assert_eq!(out.is_empty(), matches!(verdict, Verdict::Forward | Verdict::Ignore));
+        let verdict = builder(1).answer(&request, &zone(), &OutsideNames::default(), QueryClient { transport, ..UDP }, &mut out);
+        prop_assert_eq!(out.is_empty(), matches!(verdict, QueryVerdict::Forward | QueryVerdict::Ignore));
         if !out.is_empty() {
             prop_assert_eq!(&out[..2], &request[..2]);
             prop_assert!(request[2] & 0x80 == 0 && out[2] & 0x80 != 0);
             prop_assert!(tcp || out.len() <= 4096);
-            prop_assert!(verdict != Verdict::Malformed || out.len() <= request.len());
+            prop_assert!(verdict != QueryVerdict::Malformed || out.len() <= request.len());
         }
         let mut out = Vec::new();
         put_servfail(&request, &mut out);
@@ -761,9 +833,21 @@ fn access_limits_the_names_a_client_may_resolve() {
     let ours = query("seven.weave.local.", RecordType::A);
     let others = query("www.example.", RecordType::A);
     for (access, of_ours, of_others) in [
-        (Access::Full, Verdict::Local, Verdict::Forward),
-        (Access::Local, Verdict::Local, Verdict::Refused),
-        (Access::Denied, Verdict::Refused, Verdict::Refused),
+        (
+            ClientAccess::Full,
+            QueryVerdict::Local,
+            QueryVerdict::Forward,
+        ),
+        (
+            ClientAccess::Local,
+            QueryVerdict::Local,
+            QueryVerdict::Refused,
+        ),
+        (
+            ClientAccess::Denied,
+            QueryVerdict::Refused,
+            QueryVerdict::Refused,
+        ),
     ] {
         for (query, expected) in [(&ours, of_ours), (&others, of_others)] {
             let bytes = query.to_vec().unwrap();
@@ -772,12 +856,12 @@ fn access_limits_the_names_a_client_may_resolve() {
                 &bytes,
                 &zone(),
                 &OutsideNames::default(),
-                Client { access, ..UDP },
+                QueryClient { access, ..UDP },
                 &mut out,
             );
             assert_eq!(verdict, expected);
 
-            if verdict == Verdict::Refused {
+            if verdict == QueryVerdict::Refused {
                 let answer = Message::from_vec(&out).unwrap();
                 assert_eq!(answer.metadata.response_code, ResponseCode::Refused);
                 assert!(
@@ -788,8 +872,8 @@ fn access_limits_the_names_a_client_may_resolve() {
         }
     }
 
-    let client = Client {
-        access: Access::Denied,
+    let client = QueryClient {
+        access: ClientAccess::Denied,
         ..UDP
     };
     let mut out = Vec::new();
@@ -801,7 +885,7 @@ fn access_limits_the_names_a_client_may_resolve() {
             client,
             &mut out
         ),
-        Verdict::Ignore
+        QueryVerdict::Ignore
     );
     assert!(out.is_empty());
 }
@@ -815,7 +899,7 @@ fn only_queries_that_depend_on_missing_names_are_held() {
         "192.0.2.1",
     ];
     let ranges = vec!["10.32.0.0/12".parse().unwrap()];
-    zone.gaps = Gaps::OtherPeers(Expected::new(subjects.into_iter(), ranges));
+    zone.gaps = ZoneGaps::OtherPeers(ExpectedNames::new(subjects.into_iter(), ranges));
 
     let local = LocalDomain::new("weave.local", 1).unwrap().beside_docker();
     let mut builder = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
@@ -835,21 +919,21 @@ fn only_queries_that_depend_on_missing_names_are_held() {
     };
 
     for (name, expected) in [
-        ("seven.", Verdict::Local),
-        ("Many.", Verdict::Hold),
-        ("new.", Verdict::Hold),
-        ("new.weave.local.", Verdict::Hold),
-        ("db.example.com.", Verdict::Hold),
-        ("www.example.com.", Verdict::Forward),
-        ("7.0.32.10.in-addr.arpa.", Verdict::Reverse),
-        ("9.0.32.10.in-addr.arpa.", Verdict::Hold),
-        ("1.2.0.192.in-addr.arpa.", Verdict::Hold),
-        ("2.2.0.192.in-addr.arpa.", Verdict::Forward),
+        ("seven.", QueryVerdict::Local),
+        ("Many.", QueryVerdict::Hold),
+        ("new.", QueryVerdict::Hold),
+        ("new.weave.local.", QueryVerdict::Hold),
+        ("db.example.com.", QueryVerdict::Hold),
+        ("www.example.com.", QueryVerdict::Forward),
+        ("7.0.32.10.in-addr.arpa.", QueryVerdict::Reverse),
+        ("9.0.32.10.in-addr.arpa.", QueryVerdict::Hold),
+        ("1.2.0.192.in-addr.arpa.", QueryVerdict::Hold),
+        ("2.2.0.192.in-addr.arpa.", QueryVerdict::Forward),
     ] {
         assert_eq!(verdict(&zone, name), expected, "{name}");
     }
 
     zone.awaits_docker = true;
-    assert_eq!(verdict(&zone, "seven."), Verdict::Hold);
-    assert_eq!(verdict(&zone, "www.example.com."), Verdict::Forward);
+    assert_eq!(verdict(&zone, "seven."), QueryVerdict::Hold);
+    assert_eq!(verdict(&zone, "www.example.com."), QueryVerdict::Forward);
 }

@@ -1,6 +1,8 @@
-//! Receives and sends many datagrams per system call, as system calls are most of the cost of a response.
+//! Receives and sends many datagrams per system call, as system calls are most of the cost of a
+//! response.
 //!
-//! On a socket that listens on all addresses, each response leaves from the address that received the query.
+//! On a socket that listens on all addresses, each response leaves from the address that received
+//! the query.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -12,19 +14,20 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeSpec;
 
-use crate::client_networks::Arrival;
+use crate::client_networks::QueryArrival;
 use crate::wire::Transport;
 
 /// Maximum number of datagrams per call.
 pub(crate) const MAX_BATCH: usize = 32;
-/// Maximum length of a query, in bytes. Longer datagrams are dropped, and a connection with a longer query is closed.
+/// Maximum length of a query, in bytes. Longer datagrams are dropped, and a connection with a
+/// longer query is closed.
 pub(crate) const MAX_QUERY: usize = 2048;
 /// Index that no interface has.
 const NO_INTERFACE: u32 = 0;
 
 /// Addresses of a datagram's client and of this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Endpoints {
+pub(crate) struct DatagramEndpoints {
     /// Address and port of the client.
     pub(crate) client: SocketAddrV4,
     /// Address of this server to which the query was sent.
@@ -32,21 +35,21 @@ pub(crate) struct Endpoints {
 }
 
 /// Buffers for received datagrams.
-pub(crate) struct Batch {
+pub(crate) struct DatagramBatch {
     queries: Box<[[u8; MAX_QUERY]]>,
-    received: Vec<Received>,
+    received: Vec<ReceivedDatagram>,
 }
 
-/// Datagram in a [`Batch`].
-struct Received {
-    endpoints: Endpoints,
-    arrival: Arrival,
+/// Datagram in a [`DatagramBatch`].
+struct ReceivedDatagram {
+    endpoints: DatagramEndpoints,
+    arrival: QueryArrival,
     /// Index of its buffer.
     index: usize,
     length: usize,
 }
 
-impl Default for Batch {
+impl Default for DatagramBatch {
     fn default() -> Self {
         Self {
             queries: vec![[0; MAX_QUERY]; MAX_BATCH].into(),
@@ -55,9 +58,9 @@ impl Default for Batch {
     }
 }
 
-impl Batch {
-    /// Receives up to [`MAX_BATCH`] queued datagrams, or fails with `WouldBlock`. Datagrams too long for a
-    /// query are skipped.
+impl DatagramBatch {
+    /// Receives up to [`MAX_BATCH`] queued datagrams, or fails with `WouldBlock`. Datagrams too
+    /// long for a query are skipped.
     pub(crate) fn receive(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
         self.received.clear();
 
@@ -71,7 +74,8 @@ impl Batch {
         let flags = MsgFlags::MSG_DONTWAIT;
         let datagrams = recvmmsg(socket.as_raw_fd(), &mut headers, &mut buffers, flags, None)?;
 
-        // The clocks are read in this order so that a delay between the two reads makes datagrams seem older, not newer.
+        // The clocks are read in this order so that a delay between the two reads makes datagrams
+        // seem older, not newer.
         let now = Instant::now();
         let unix_now = UNIX_EPOCH.elapsed().unwrap_or_default();
 
@@ -97,15 +101,15 @@ impl Batch {
                 && let Some(client) = datagram.address.map(SocketAddrV4::from)
                 && let Some(time) = now.checked_sub(age)
             {
-                let arrival = Arrival {
+                let arrival = QueryArrival {
                     source: *client.ip(),
                     destination: server,
                     interface: Some(interface),
                     transport: Transport::Udp,
                     time,
                 };
-                self.received.push(Received {
-                    endpoints: Endpoints { client, server },
+                self.received.push(ReceivedDatagram {
+                    endpoints: DatagramEndpoints { client, server },
                     arrival,
                     index,
                     length: datagram.bytes,
@@ -116,9 +120,9 @@ impl Batch {
         Ok(())
     }
 
-    /// Returns the datagrams received by the last call of [`Batch::receive`], with their arrivals. On a socket without
-    /// `SO_TIMESTAMPNS`, the time of an arrival is that of the call.
-    pub(crate) fn queries(&self) -> impl Iterator<Item = (Endpoints, Arrival, &[u8])> {
+    /// Returns the datagrams received by the last call of [`DatagramBatch::receive`], with their
+    /// arrivals. On a socket without `SO_TIMESTAMPNS`, the time of an arrival is that of the call.
+    pub(crate) fn queries(&self) -> impl Iterator<Item = (DatagramEndpoints, QueryArrival, &[u8])> {
         self.received.iter().filter_map(|datagram| {
             let query = self.queries.get(datagram.index)?.get(..datagram.length)?;
             Some((datagram.endpoints, datagram.arrival, query))
@@ -131,9 +135,14 @@ fn address_space() -> Vec<u8> {
     nix::cmsg_space!(libc::in_pktinfo)
 }
 
-/// Sends responses without blocking. Those that the kernel does not accept at once are dropped, which UDP allows.
-pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answers: &[Vec<u8>]) {
-    while let Some(Endpoints { server, .. }) = endpoints.first() {
+/// Sends responses without blocking. Those that the kernel does not accept at once are dropped,
+/// which UDP allows.
+pub(crate) fn send(
+    socket: &impl AsRawFd,
+    mut endpoints: &[DatagramEndpoints],
+    mut answers: &[Vec<u8>],
+) {
+    while let Some(DatagramEndpoints { server, .. }) = endpoints.first() {
         // All datagrams of one call leave from the same address.
         let clients: Vec<_> = endpoints
             .iter()

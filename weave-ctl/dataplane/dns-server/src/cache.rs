@@ -1,17 +1,18 @@
 //! Cache of responses from upstream DNS servers, kept as long as their TTLs allow.
 //!
-//! The key is the whole query without its ID and the letter case of the name, so all clients that share a response
-//! have sent the same flags, size and options. The response is returned unchanged except for the client's ID and
-//! letter case and the remaining TTLs.
+//! The key is the whole query without its ID and the letter case of the name, so all clients that
+//! share a response have sent the same flags, size and options. The response is returned unchanged
+//! except for the client's ID and letter case and the remaining TTLs.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use super::wire::{self, HEADER, OPT, Query, Reader, SOA, Transport, rcode};
+use super::wire::{self, DnsMessageReader, HEADER, OPT, Query, SOA, Transport, rcode};
 
 /// Maximum size of the cache, in bytes.
 const MAX_BYTES: usize = 4 << 20;
-/// Maximum time in the cache, in seconds, whatever the TTL: some records change earlier than their TTL says.
+/// Maximum time in the cache, in seconds, whatever the TTL: some records change earlier than their
+/// TTL says.
 const MAX_TTL: u32 = 3600;
 /// Maximum time of negative responses in the cache, in seconds (RFC 2308, 5, allows more).
 const MAX_NEGATIVE_TTL: u32 = 300;
@@ -21,16 +22,20 @@ const OVERHEAD: usize = 160;
 /// Key of a response in the cache.
 pub(crate) type Key = Box<[u8]>;
 
-/// Writes the key of a query to `out`, replacing its content. Returns false if the query has no question.
+/// Writes the key of a query to `out`, replacing its content. Returns false if the query has no
+/// question.
 pub(crate) fn put_key(request: &[u8], transport: Transport, out: &mut Vec<u8>) -> bool {
     out.clear();
-    let Some(question) = Reader::new(request.get(HEADER..).unwrap_or_default()).question() else {
+    let Some(question) =
+        DnsMessageReader::new(request.get(HEADER..).unwrap_or_default()).question()
+    else {
         return false;
     };
 
     out.push(u8::from(transport == Transport::Tcp));
     out.extend(request.get(2..).unwrap_or_default());
-    // The key has one byte for the transport in place of the two bytes of the ID, so the name starts a byte earlier.
+    // The key has one byte for the transport in place of the two bytes of the ID, so the name
+    // starts a byte earlier.
     let name = HEADER - 1..HEADER - 1 + question.name.len();
     if let Some(name) = out.get_mut(name) {
         name.make_ascii_lowercase();
@@ -39,7 +44,7 @@ pub(crate) fn put_key(request: &[u8], transport: Transport, out: &mut Vec<u8>) -
     true
 }
 
-struct Entry {
+struct CachedResponse {
     answer: Arc<[u8]>,
     /// Time of insertion, in seconds of the cache's clock.
     since: u64,
@@ -49,16 +54,16 @@ struct Entry {
 
 /// Cache of responses. Times are whole seconds of a monotonic clock.
 #[derive(Default)]
-pub(crate) struct Cache {
-    entries: HashMap<Key, Entry>,
-    /// Keys in order of insertion, each with the serial number of its entry. The number reveals keys whose entry has
-    /// since been removed or replaced.
+pub(crate) struct ResponseCache {
+    entries: HashMap<Key, CachedResponse>,
+    /// Keys in order of insertion, each with the serial number of its entry. The number reveals
+    /// keys whose entry has since been removed or replaced.
     order: VecDeque<(Key, u64)>,
     bytes: usize,
     number: u64,
 }
 
-impl Cache {
+impl ResponseCache {
     /// Stores a response if it may be cached.
     pub(crate) fn put(&mut self, key: Key, answer: &Arc<[u8]>, now: u64) {
         /// Keys can outlive their entries, and so are not covered by [`MAX_BYTES`].
@@ -74,7 +79,7 @@ impl Cache {
         self.remove(&key);
         self.number += 1;
         self.bytes += size(&key, answer);
-        let entry = Entry {
+        let entry = CachedResponse {
             answer: answer.clone(),
             since: now,
             until: now + u64::from(ttl),
@@ -128,7 +133,7 @@ fn size(key: &[u8], answer: &[u8]) -> usize {
 
 /// Returns the time for which a response may be cached, in seconds; `None` or 0 if it may not.
 fn lifetime(answer: &[u8]) -> Option<u32> {
-    let mut reader = Reader::new(answer);
+    let mut reader = DnsMessageReader::new(answer);
     let header = reader.header()?;
     let code = header.flags & wire::RCODE;
     if header.flags & wire::TC != 0 || !matches!(code, rcode::OK | rcode::NXDOMAIN) {
@@ -160,8 +165,8 @@ fn lifetime(answer: &[u8]) -> Option<u32> {
     (!negative || has_soa).then_some(shortest)
 }
 
-/// Writes an upstream server's response to `out`, adapted to the client's `request`: its ID, its letter case, and
-/// TTLs reduced by `age` seconds.
+/// Writes an upstream server's response to `out`, adapted to the client's `request`: its ID, its
+/// letter case, and TTLs reduced by `age` seconds.
 pub(crate) fn put_answer(answer: &[u8], request: &[u8], age: u32, out: &mut Vec<u8>) {
     out.clear();
     out.extend(answer);
@@ -169,7 +174,7 @@ pub(crate) fn put_answer(answer: &[u8], request: &[u8], age: u32, out: &mut Vec<
         *to = *from;
     }
 
-    let mut reader = Reader::new(answer);
+    let mut reader = DnsMessageReader::new(answer);
     let Some(header) = reader.header() else {
         return;
     };
@@ -313,7 +318,7 @@ mod tests {
     fn responses_get_the_clients_id_and_case_and_remaining_ttl() {
         let mut key = Vec::new();
         assert!(put_key(&request("A.Example.", 1), Transport::Udp, &mut key));
-        let mut cache = Cache::default();
+        let mut cache = ResponseCache::default();
         let answer = response("a.example.", &[60, 90], |m| {
             let _ = m.set_edns(Edns::new());
         });
@@ -342,7 +347,7 @@ mod tests {
 
     #[test]
     fn size_is_limited() {
-        let mut cache = Cache::default();
+        let mut cache = ResponseCache::default();
         let mut key = Vec::new();
         for i in 0..60_000 {
             let host = format!("n{}.example.", i % 50_000);

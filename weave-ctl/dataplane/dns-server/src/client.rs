@@ -9,7 +9,7 @@ use weave_types::hostname::Hostname;
 
 use crate::socket_pool::SocketPool;
 use crate::upstream::{query_over_tcp, query_over_udp};
-use crate::wire::{self, Response, rcode};
+use crate::wire::{self, DnsResponse, rcode};
 use weave_names::zone;
 
 /// Time limit for an answer, and number of attempts.
@@ -18,23 +18,28 @@ const ATTEMPTS: usize = 3;
 
 /// Effect of a container's query on WeaveDNS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// The query acts like one from a program: it opens the addresses that rules allow, and appears in flows.
+pub enum LookupMode {
+    /// The query acts like one from a program: it opens the addresses that rules allow, and appears
+    /// in flows.
     Real,
     /// The query has no effect, provided that a [`crate::dry_run::DryRun`] exists.
     DryRun,
 }
 
-/// Returns the IPv4 addresses of a name, or its IPv6 addresses if there are none; no addresses if the name does not
-/// exist.
+/// Returns the IPv4 addresses of a name, or its IPv6 addresses if there are none; no addresses if
+/// the name does not exist.
 ///
 /// # Errors
 /// If the server does not answer, refuses or fails.
 pub async fn lookup(server: SocketAddr, name: &Hostname) -> io::Result<Vec<IpAddr>> {
-    lookup_at(server, name, Mode::Real).await
+    lookup_at(server, name, LookupMode::Real).await
 }
 
-async fn lookup_at(server: SocketAddr, name: &Hostname, mode: Mode) -> io::Result<Vec<IpAddr>> {
+async fn lookup_at(
+    server: SocketAddr,
+    name: &Hostname,
+    mode: LookupMode,
+) -> io::Result<Vec<IpAddr>> {
     match query(server, name, wire::A, mode).await? {
         addresses if addresses.is_empty() => query(server, name, wire::AAAA, mode).await,
         addresses => Ok(addresses),
@@ -60,7 +65,7 @@ pub async fn lookup_with(
     servers: &[SocketAddr],
     name: &Hostname,
     limit: Duration,
-    mode: Mode,
+    mode: LookupMode,
 ) -> io::Result<Vec<IpAddr>> {
     let mut failure = "it has no DNS server".to_owned();
     for &server in servers {
@@ -79,10 +84,10 @@ async fn query(
     server: SocketAddr,
     name: &Hostname,
     kind: u16,
-    mode: Mode,
+    mode: LookupMode,
 ) -> io::Result<Vec<IpAddr>> {
     let name = zone::wire(name.as_str()).ok_or(io::ErrorKind::InvalidInput)?;
-    let udp_size = (mode == Mode::DryRun).then_some(crate::dry_run::MARK);
+    let udp_size = (mode == LookupMode::DryRun).then_some(crate::dry_run::MARK);
     let question = wire::query(&name, kind, udp_size);
     let sockets = SocketPool::default();
 
@@ -99,7 +104,7 @@ async fn query(
     if parsed.flags & wire::TC != 0 {
         parsed = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
     }
-    let Response {
+    let DnsResponse {
         flags, addresses, ..
     } = parsed;
 
@@ -117,8 +122,8 @@ async fn query(
     }
 }
 
-fn parse(bytes: &[u8]) -> io::Result<Response> {
-    Response::read(bytes).ok_or(io::ErrorKind::InvalidData.into())
+fn parse(bytes: &[u8]) -> io::Result<DnsResponse> {
+    DnsResponse::read(bytes).ok_or(io::ErrorKind::InvalidData.into())
 }
 
 #[cfg(test)]
@@ -200,7 +205,7 @@ mod tests {
                 udp.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
             };
             let (found, ()) = tokio::join!(
-                query(udp.local_addr().unwrap(), &name, wire::A, Mode::Real),
+                query(udp.local_addr().unwrap(), &name, wire::A, LookupMode::Real),
                 serve
             );
             assert_eq!(found.is_err(), is_error, "{code}");

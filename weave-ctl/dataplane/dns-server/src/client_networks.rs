@@ -1,18 +1,19 @@
 //! Decides who has sent a query to an address of the host (control.md 2.4).
 //!
-//! A source address alone proves nothing: a container on any bridge can reach the server, and can forge a datagram's source.
-//! So each known source is tied to the interface on which its queries have to arrive. A container with several addresses is
-//! one client, which is known by its weave address.
+//! A source address alone proves nothing: a container on any bridge can reach the server, and can
+//! forge a datagram's source. So each known source is tied to the interface on which its queries
+//! have to arrive. A container with several addresses is one client, which is known by its weave
+//! address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use weave_names::containers::Asker;
+use weave_names::containers::DnsClient;
 use weave_types::address::IpNetwork;
 
-use crate::answer::{Access, Client};
+use crate::answer::{ClientAccess, QueryClient};
 use crate::wire::Transport;
 
 /// Index of the loopback interface, in every network namespace.
@@ -23,9 +24,11 @@ const LOOPBACK_INTERFACE: u32 = 1;
 pub struct HostAddresses {
     /// Address of Docker's default bridge.
     pub docker: Option<Ipv4Addr>,
-    /// Addresses of the weave bridge, with their prefix lengths. Clients in these subnets get addresses of the same subnet first.
+    /// Addresses of the weave bridge, with their prefix lengths. Clients in these subnets get
+    /// addresses of the same subnet first.
     pub exposed: Vec<IpNetwork>,
-    /// All addresses of the host. Docker's masquerading rule can give the host's own queries any of them.
+    /// All addresses of the host. Docker's masquerading rule can give the host's own queries any of
+    /// them.
     pub own: BTreeSet<Ipv4Addr>,
     /// Subnets of Docker's default bridge and of weave's networks.
     pub clients: Vec<ClientSubnet>,
@@ -44,7 +47,8 @@ pub struct ClientSubnet {
     pub interface: u32,
 }
 
-/// Interface that another program has given an attached container, such as the one on `docker_gwbridge`.
+/// Interface that another program has given an attached container, such as the one on
+/// `docker_gwbridge`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecondaryClient {
     /// Index of the host's interface on which its queries arrive.
@@ -61,18 +65,19 @@ pub type SecondaryClients = BTreeMap<Ipv4Addr, SecondaryClient>;
 
 /// How a query has reached the server.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct QueryArrival {
     pub(crate) source: Ipv4Addr,
     /// Address of this server that the client has used.
     pub(crate) destination: Option<Ipv4Addr>,
-    /// Index of the receiving interface. A TCP connection has none, because its handshake has proved the source.
+    /// Index of the receiving interface. A TCP connection has none, because its handshake has
+    /// proved the source.
     pub(crate) interface: Option<u32>,
     pub(crate) transport: Transport,
     /// Earliest time at which the query can have arrived.
     pub(crate) time: Instant,
 }
 
-impl Arrival {
+impl QueryArrival {
     fn is_through(&self, interface: u32) -> bool {
         self.interface.is_none_or(|actual| actual == interface)
     }
@@ -83,27 +88,27 @@ impl Arrival {
 pub(crate) struct ClientNetworks {
     pub(crate) host: HostAddresses,
     pub(crate) secondary: SecondaryClients,
-    /// True if other clients may resolve the names of this cluster too. Set if the user chose the listening address, and with
-    /// it who can reach the server.
+    /// True if other clients may resolve the names of this cluster too. Set if the user chose the
+    /// listening address, and with it who can reach the server.
     pub(crate) is_open: bool,
 }
 
 impl ClientNetworks {
     /// Returns the client that has sent a query.
-    pub(crate) fn client(&self, arrival: &Arrival) -> Client {
+    pub(crate) fn client(&self, arrival: &QueryArrival) -> QueryClient {
         let known = self.identify(arrival);
         let access = match known {
-            Some(_) => Access::Full,
-            None if self.is_open => Access::Local,
-            None => Access::Denied,
+            Some(_) => ClientAccess::Full,
+            None if self.is_open => ClientAccess::Local,
+            None => ClientAccess::Denied,
         };
 
         let mut exposed = self.host.exposed.iter().copied();
-        Client {
+        QueryClient {
             transport: arrival.transport,
             subnet: exposed.find(|subnet| subnet.contains(arrival.source.into())),
             access,
-            asker: known.unwrap_or_else(|| self.stranger(arrival)),
+            querier: known.unwrap_or_else(|| self.stranger(arrival)),
         }
     }
 
@@ -116,34 +121,37 @@ impl ClientNetworks {
             || subnets.any(|client| client.subnet.contains(address.into()))
     }
 
-    /// Returns `None` unless the sender is the host, a container on Docker's default bridge, or an attached container.
-    fn identify(&self, arrival: &Arrival) -> Option<Asker> {
+    /// Returns `None` unless the sender is the host, a container on Docker's default bridge, or an
+    /// attached container.
+    fn identify(&self, arrival: &QueryArrival) -> Option<DnsClient> {
         if self.is_from_host(arrival) {
-            return Some(Asker::Host);
+            return Some(DnsClient::Host);
         }
 
         if let Some(client) = self.secondary.get(&arrival.source) {
-            let asker = Asker::Address(client.weave_address.into());
-            return arrival.is_through(client.interface).then_some(asker);
+            let querier = DnsClient::Address(client.weave_address.into());
+            return arrival.is_through(client.interface).then_some(querier);
         }
 
         let source = arrival.source.into();
         let mut subnets = self.host.clients.iter();
         subnets
             .any(|client| client.subnet.contains(source) && arrival.is_through(client.interface))
-            .then_some(Asker::Address(source))
+            .then_some(DnsClient::Address(source))
     }
 
-    fn is_from_host(&self, arrival: &Arrival) -> bool {
-        // The kernel drops packets from outside that have an address of one of the host's interfaces as their source. Other
-        // loopback addresses do pass a bridge with `route_localnet`, which Docker sets if it runs without its proxy.
+    fn is_from_host(&self, arrival: &QueryArrival) -> bool {
+        // The kernel drops packets from outside that have an address of one of the host's
+        // interfaces as their source. Other loopback addresses do pass a bridge with
+        // `route_localnet`, which Docker sets if it runs without its proxy.
         arrival.destination == Some(arrival.source)
             || self.host.own.contains(&arrival.source)
             || (arrival.source.is_loopback() && arrival.is_through(LOOPBACK_INTERFACE))
     }
 
-    /// Returns the sender of a query from an unknown source. It must not get the view of a container whose address it forges.
-    fn stranger(&self, arrival: &Arrival) -> Asker {
+    /// Returns the sender of a query from an unknown source. It must not get the view of a
+    /// container whose address it forges.
+    fn stranger(&self, arrival: &QueryArrival) -> DnsClient {
         let is_forged =
             self.is_nearby(arrival.source) || self.secondary.contains_key(&arrival.source);
         let address = if is_forged {
@@ -152,7 +160,7 @@ impl ClientNetworks {
             arrival.source
         };
 
-        Asker::Address(address.into())
+        DnsClient::Address(address.into())
     }
 }
 
@@ -194,7 +202,7 @@ mod tests {
     }
 
     fn sender(source: &str, interface: u32) -> String {
-        let client = networks().client(&Arrival {
+        let client = networks().client(&QueryArrival {
             source: source.parse().unwrap(),
             destination: Some("172.17.0.1".parse().unwrap()),
             interface: Some(interface),
@@ -202,9 +210,9 @@ mod tests {
             time: Instant::now(),
         });
 
-        match (client.access, client.asker) {
-            (Access::Full, Asker::Address(address)) => address.to_string(),
-            (Access::Full, _) => "host".to_owned(),
+        match (client.access, client.querier) {
+            (ClientAccess::Full, DnsClient::Address(address)) => address.to_string(),
+            (ClientAccess::Full, _) => "host".to_owned(),
             _ => "nobody".to_owned(),
         }
     }

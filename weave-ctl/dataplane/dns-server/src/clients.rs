@@ -1,7 +1,8 @@
 //! Decides which egress rules apply to a query (control.md 6.10).
 //!
-//! A query can wait in a socket for longer than its container exists, and the next container may have the same address. So the
-//! table also remembers when each address was vacated, and a query that arrived before that is never answered.
+//! A query can wait in a socket for longer than its container exists, and the next container may
+//! have the same address. So the table also remembers when each address was vacated, and a query
+//! that arrived before that is never answered.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,24 +10,25 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::Mutex;
-use weave_policy::domains::{Clients, NameRules, Restriction};
+use weave_policy::domains::{Clients, DnsRestriction, NameRules};
 
 /// Maximum number of vacated addresses that are told apart.
 const MAX_VACATED: usize = 4096;
 
 /// Sender of a query.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Sender {
+pub(crate) enum QuerySender {
     /// Whoever had this source address when the query arrived, which it did at this time or later.
     At(IpAddr, Instant),
-    /// Container in which a server has run since this time, with its weave address if that is known.
+    /// Container in which a server has run since this time, with its weave address if that is
+    /// known.
     Inside(Option<IpAddr>, Instant),
 }
 
 /// Decision about a query.
-pub(crate) enum Admission {
+pub(crate) enum QueryAdmission {
     Unrestricted,
-    Restricted(Restricted),
+    Restricted(RestrictedClient),
     /// The query has to wait, because its sender's rules are not known.
     Unknown,
     /// The query gets no answer, because its sender has ended, and may have had rules.
@@ -34,7 +36,7 @@ pub(crate) enum Admission {
 }
 
 /// Client with egress rules.
-pub(crate) struct Restricted {
+pub(crate) struct RestrictedClient {
     pub(crate) address: IpAddr,
     pub(crate) rules: Arc<NameRules>,
     /// Listed name for the same containers as the unlisted name of the query.
@@ -44,11 +46,12 @@ pub(crate) struct Restricted {
 }
 
 /// Clients of all servers of a host.
-pub(crate) struct Table {
+pub(crate) struct DnsClientTable {
     /// `None` until the rules that an earlier daemon has left are known.
     current: Option<Clients>,
     has_restricted: bool,
-    /// One lock for each restricted port, by interface index. It lets one query of that port at a time wait for the kernel.
+    /// One lock for each restricted port, by interface index. It lets one query of that port at a
+    /// time wait for the kernel.
     turns: BTreeMap<u32, Arc<Mutex<()>>>,
     /// Time at which each address was last taken from a restricted port.
     vacated: BTreeMap<IpAddr, Instant>,
@@ -56,8 +59,9 @@ pub(crate) struct Table {
     horizon: Option<Instant>,
 }
 
-impl Table {
-    /// Creates the table of a host that has no rules, or else is yet to learn those of an earlier daemon.
+impl DnsClientTable {
+    /// Creates the table of a host that has no rules, or else is yet to learn those of an earlier
+    /// daemon.
     pub(crate) fn new(awaits_policy: bool) -> Self {
         Self {
             current: (!awaits_policy).then(Clients::new),
@@ -76,14 +80,14 @@ impl Table {
 
         for (address, old) in self.current.iter().flatten() {
             let has_left = clients.get(address).is_none_or(|new| new.port != old.port);
-            if has_left && old.restriction != Restriction::None {
+            if has_left && old.restriction != DnsRestriction::None {
                 self.vacated.insert(*address, now);
             }
         }
 
         self.turns = clients
             .values()
-            .filter(|client| client.restriction != Restriction::None)
+            .filter(|client| client.restriction != DnsRestriction::None)
             .map(|client| {
                 (
                     client.port,
@@ -100,36 +104,38 @@ impl Table {
         self.has_restricted || self.horizon.is_some() || !self.vacated.is_empty()
     }
 
-    /// Returns the addresses of the clients whose lookups are, or may be, limited like a sandbox's; `None` while they are unknown.
+    /// Returns the addresses of the clients whose lookups are, or may be, limited like a sandbox's;
+    /// `None` while they are unknown.
     pub(crate) fn sandboxes(&self) -> Option<Vec<IpAddr>> {
         let sandboxes =
             self.current
                 .as_ref()?
                 .iter()
                 .filter(|(_, client)| match &client.restriction {
-                    Restriction::None => false,
-                    Restriction::Unknown => true,
-                    Restriction::Rules(rules) => rules.limits_lookups(),
+                    DnsRestriction::None => false,
+                    DnsRestriction::Unknown => true,
+                    DnsRestriction::Rules(rules) => rules.limits_lookups(),
                 });
         Some(sandboxes.map(|(address, _)| *address).collect())
     }
 
-    pub(crate) fn admit(&self, sender: Sender) -> Admission {
+    pub(crate) fn admit(&self, sender: QuerySender) -> QueryAdmission {
         let Some(clients) = &self.current else {
-            return Admission::Unknown;
+            return QueryAdmission::Unknown;
         };
 
         match sender {
-            Sender::At(address, arrived) => {
+            QuerySender::At(address, arrived) => {
                 let is_forgotten = self.horizon >= Some(arrived) && !clients.contains_key(&address);
                 if is_forgotten || self.vacated.get(&address) >= Some(&arrived) {
-                    return Admission::Ended;
+                    return QueryAdmission::Ended;
                 }
 
                 // Containers that are not attached have no rules.
-                self.admit_port(address).unwrap_or(Admission::Unrestricted)
+                self.admit_port(address)
+                    .unwrap_or(QueryAdmission::Unrestricted)
             }
-            Sender::Inside(address, started) => {
+            QuerySender::Inside(address, started) => {
                 if let Some(admission) = address.and_then(|address| self.admit_port(address)) {
                     return admission;
                 }
@@ -138,23 +144,24 @@ impl Table {
                     Some(address) => self.vacated.get(&address),
                     None => self.vacated.values().max(),
                 };
-                // The container is attached, so its port is yet to be reported, or has been deleted.
+                // The container is attached, so its port is yet to be reported, or has been
+                // deleted.
                 if self.has_restricted || vacated >= Some(&started) {
-                    Admission::Unknown
+                    QueryAdmission::Unknown
                 } else {
-                    Admission::Unrestricted
+                    QueryAdmission::Unrestricted
                 }
             }
         }
     }
 
     /// Returns `None` if no port has the address.
-    fn admit_port(&self, address: IpAddr) -> Option<Admission> {
+    fn admit_port(&self, address: IpAddr) -> Option<QueryAdmission> {
         let client = self.current.as_ref()?.get(&address)?;
         Some(match &client.restriction {
-            Restriction::None => Admission::Unrestricted,
-            Restriction::Unknown => Admission::Unknown,
-            Restriction::Rules(rules) => Admission::Restricted(Restricted {
+            DnsRestriction::None => QueryAdmission::Unrestricted,
+            DnsRestriction::Unknown => QueryAdmission::Unknown,
+            DnsRestriction::Rules(rules) => QueryAdmission::Restricted(RestrictedClient {
                 address,
                 rules: Arc::clone(rules),
                 synonym: None,
@@ -169,19 +176,19 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::time::Duration;
 
-    use weave_policy::domains::Client;
+    use weave_policy::domains::DnsPolicyClient;
 
     use super::*;
 
     const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 18, 0, 2));
     const OTHER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
 
-    fn clients(port: u32, restriction: Restriction) -> Clients {
-        [(ADDRESS, Client { port, restriction })].into()
+    fn clients(port: u32, restriction: DnsRestriction) -> Clients {
+        [(ADDRESS, DnsPolicyClient { port, restriction })].into()
     }
 
     fn with_rules(port: u32) -> Clients {
-        clients(port, Restriction::Rules(Arc::default()))
+        clients(port, DnsRestriction::Rules(Arc::default()))
     }
 
     /// Returns three times in the future.
@@ -192,13 +199,21 @@ mod tests {
     #[test]
     fn a_query_that_has_outlived_its_container_gets_the_rights_of_no_other() {
         let [before, end, after] = times();
-        for successor in [Clients::new(), clients(2, Restriction::None), with_rules(2)] {
-            for predecessor in [with_rules(1), clients(1, Restriction::Unknown)] {
-                let mut table = Table::new(false);
+        for successor in [
+            Clients::new(),
+            clients(2, DnsRestriction::None),
+            with_rules(2),
+        ] {
+            for predecessor in [with_rules(1), clients(1, DnsRestriction::Unknown)] {
+                let mut table = DnsClientTable::new(false);
                 table.set(predecessor, before);
                 table.set(successor.clone(), end);
-                let has_ended =
-                    |address, at| matches!(table.admit(Sender::At(address, at)), Admission::Ended);
+                let has_ended = |address, at| {
+                    matches!(
+                        table.admit(QuerySender::At(address, at)),
+                        QueryAdmission::Ended
+                    )
+                };
                 assert!(has_ended(ADDRESS, before));
                 assert!(!has_ended(ADDRESS, after) && !has_ended(OTHER, before));
             }
@@ -208,40 +223,43 @@ mod tests {
     #[test]
     fn a_query_that_has_waited_for_labels_is_answered() {
         let [arrived, labelled, _] = times();
-        let mut table = Table::new(false);
-        table.set(clients(1, Restriction::Unknown), arrived);
-        let sender = Sender::At(ADDRESS, arrived);
-        assert!(matches!(table.admit(sender), Admission::Unknown));
-        table.set(clients(1, Restriction::None), labelled);
-        assert!(matches!(table.admit(sender), Admission::Unrestricted));
+        let mut table = DnsClientTable::new(false);
+        table.set(clients(1, DnsRestriction::Unknown), arrived);
+        let sender = QuerySender::At(ADDRESS, arrived);
+        assert!(matches!(table.admit(sender), QueryAdmission::Unknown));
+        table.set(clients(1, DnsRestriction::None), labelled);
+        assert!(matches!(table.admit(sender), QueryAdmission::Unrestricted));
     }
 
     #[test]
     fn queries_for_an_earlier_daemon_count_only_from_ports_that_still_exist() {
         let earlier = Instant::now();
         let [now, ..] = times();
-        let mut table = Table::new(true);
+        let mut table = DnsClientTable::new(true);
         assert!(matches!(
-            table.admit(Sender::At(OTHER, now)),
-            Admission::Unknown
+            table.admit(QuerySender::At(OTHER, now)),
+            QueryAdmission::Unknown
         ));
-        table.set(clients(1, Restriction::None), now);
-        let admit = |address, arrived| table.admit(Sender::At(address, arrived));
-        assert!(matches!(admit(OTHER, earlier), Admission::Ended));
-        assert!(matches!(admit(OTHER, now), Admission::Unrestricted));
-        assert!(matches!(admit(ADDRESS, earlier), Admission::Unrestricted));
+        table.set(clients(1, DnsRestriction::None), now);
+        let admit = |address, arrived| table.admit(QuerySender::At(address, arrived));
+        assert!(matches!(admit(OTHER, earlier), QueryAdmission::Ended));
+        assert!(matches!(admit(OTHER, now), QueryAdmission::Unrestricted));
+        assert!(matches!(
+            admit(ADDRESS, earlier),
+            QueryAdmission::Unrestricted
+        ));
     }
 
     #[test]
     fn the_last_sandbox_gains_nothing_by_losing_its_port() {
         let [started, end, later] = times();
-        let mut table = Table::new(false);
+        let mut table = DnsClientTable::new(false);
         table.set(with_rules(1), started);
         table.set(Clients::new(), end);
         for address in [Some(ADDRESS), None] {
-            let admit = |started| table.admit(Sender::Inside(address, started));
-            assert!(matches!(admit(started), Admission::Unknown));
-            assert!(matches!(admit(later), Admission::Unrestricted));
+            let admit = |started| table.admit(QuerySender::Inside(address, started));
+            assert!(matches!(admit(started), QueryAdmission::Unknown));
+            assert!(matches!(admit(later), QueryAdmission::Unrestricted));
         }
     }
 }

@@ -2,15 +2,15 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::answer::Verdict;
+use super::answer::QueryVerdict;
 
-/// Counters that all listeners share, one for each [`Verdict`].
+/// Counters that all listeners share, one for each [`QueryVerdict`].
 #[derive(Debug, Default)]
-pub(crate) struct Counters([AtomicU64; Verdict::Failed as usize + 1]);
+pub(crate) struct QueryCounters([AtomicU64; QueryVerdict::Failed as usize + 1]);
 
 /// Snapshot of the counters. Each query is counted exactly once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct QueryCounts {
     /// Queries for an existing name of this cluster.
     pub(crate) local: u64,
     /// Queries for a name of this cluster that does not exist (NXDOMAIN).
@@ -19,7 +19,8 @@ pub struct Counts {
     pub(crate) reverse: u64,
     /// Malformed or unsupported queries.
     pub(crate) malformed: u64,
-    /// Refused queries: the client is not allowed to ask, or has too many queries waiting for upstream servers.
+    /// Refused queries: the client is not allowed to ask, or has too many queries waiting for
+    /// upstream servers.
     pub(crate) refused: u64,
     /// Queries answered by an upstream server.
     pub forwarded: u64,
@@ -31,7 +32,7 @@ pub struct Counts {
     pub(crate) dropped: u64,
 }
 
-impl Counts {
+impl QueryCounts {
     /// Returns all counters with their names.
     #[must_use]
     pub fn named(&self) -> [(&'static str, u64); 9] {
@@ -49,28 +50,28 @@ impl Counts {
     }
 }
 
-impl Counters {
+impl QueryCounters {
     /// Counts a query.
-    pub(crate) fn count(&self, verdict: Verdict) {
+    pub(crate) fn count(&self, verdict: QueryVerdict) {
         self.0[verdict as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the current values.
-    pub(crate) fn counts(&self) -> Counts {
-        Counts {
-            local: self.get(Verdict::Local),
-            missing: self.get(Verdict::Missing),
-            reverse: self.get(Verdict::Reverse),
-            malformed: self.get(Verdict::Malformed),
-            refused: self.get(Verdict::Refused),
-            forwarded: self.get(Verdict::Forwarded),
-            cached: self.get(Verdict::Cached),
-            failed: self.get(Verdict::Failed),
-            dropped: self.get(Verdict::Ignore),
+    pub(crate) fn counts(&self) -> QueryCounts {
+        QueryCounts {
+            local: self.get(QueryVerdict::Local),
+            missing: self.get(QueryVerdict::Missing),
+            reverse: self.get(QueryVerdict::Reverse),
+            malformed: self.get(QueryVerdict::Malformed),
+            refused: self.get(QueryVerdict::Refused),
+            forwarded: self.get(QueryVerdict::Forwarded),
+            cached: self.get(QueryVerdict::Cached),
+            failed: self.get(QueryVerdict::Failed),
+            dropped: self.get(QueryVerdict::Ignore),
         }
     }
 
-    fn get(&self, verdict: Verdict) -> u64 {
+    fn get(&self, verdict: QueryVerdict) -> u64 {
         self.0[verdict as usize].load(Ordering::Relaxed)
     }
 }

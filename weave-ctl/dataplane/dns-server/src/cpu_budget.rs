@@ -1,7 +1,8 @@
 //! Limits the processor time that the daemon spends on the queries of one container.
 //!
-//! That time is not charged to the container's cgroup, and the same threads also serve the mesh and all other containers. A
-//! server that has used its share stops reading for a moment, so the kernel drops the excess at the container's own socket.
+//! That time is not charged to the container's cgroup, and the same threads also serve the mesh and
+//! all other containers. A server that has used its share stops reading for a moment, so the kernel
+//! drops the excess at the container's own socket.
 
 use std::pin::pin;
 use std::sync::Mutex;
@@ -13,7 +14,8 @@ use crate::upstream::lock;
 
 /// In the long run, a container gets one part in this many of one processor.
 const SHARE_DIVISOR: u32 = 4;
-/// Time for which a container can save up its share. A burst gets a whole processor for a quarter of this.
+/// Time for which a container can save up its share. A burst gets a whole processor for a quarter
+/// of this.
 const SAVING_TIME: Duration = Duration::from_secs(4);
 
 /// Token bucket of processor time.
@@ -64,7 +66,8 @@ impl CpuBudget {
     }
 }
 
-/// Returns the processor time of the calling thread. Unlike the wall clock, it doesn't grow while the host is overloaded.
+/// Returns the processor time of the calling thread. Unlike the wall clock, it doesn't grow while
+/// the host is overloaded.
 fn thread_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }

@@ -7,21 +7,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use weave_names::containers::Asker;
+use weave_names::containers::DnsClient;
 use weave_names::zone;
-use weave_policy::domains::{NameRules, Resolution};
+use weave_policy::domains::{NameResolution, NameRules};
 use weave_types::hostname::strip_domain;
 
-use crate::answer::{Access, Client, ResponseBuilder, Verdict};
+use crate::answer::{ClientAccess, QueryClient, QueryVerdict, ResponseBuilder};
 use crate::egress::resolutions;
-use crate::server::{Handle, Shared};
+use crate::server::{DnsServerHandle, DnsServerState};
 use crate::shadowing::{self, OutsideNames};
-use crate::wire::{self, Query, Response, Transport};
+use crate::wire::{self, DnsResponse, Query, Transport};
 
-/// EDNS payload size, in bytes, that marks the queries of a dry run. No resolver uses it, and forwarders pass it on.
+/// EDNS payload size, in bytes, that marks the queries of a dry run. No resolver uses it, and
+/// forwarders pass it on.
 pub(crate) const MARK: u16 = 1229;
 
-/// Number of dry runs in progress. At other times the mark has no effect, so a container can't hide its own queries with it.
+/// Number of dry runs in progress. At other times the mark has no effect, so a container can't hide
+/// its own queries with it.
 #[derive(Default)]
 pub(crate) struct DryRuns(AtomicUsize);
 
@@ -33,7 +35,8 @@ impl DryRuns {
     }
 }
 
-/// Guard that keeps the queries of [`crate::client::Mode::DryRun`] from having an effect, until it is dropped.
+/// Guard that keeps the queries of [`crate::client::Mode::DryRun`] from having an effect, until it
+/// is dropped.
 pub struct DryRun<'a>(&'a DryRuns);
 
 impl Drop for DryRun<'_> {
@@ -42,55 +45,62 @@ impl Drop for DryRun<'_> {
     }
 }
 
-impl Shared {
-    /// Returns the name in a sandbox's label that stands for the containers which `name` means. Applications know one container
-    /// by several names, such as its service, an alias, and its own name.
+impl DnsServerState {
+    /// Returns the name in a sandbox's label that stands for the containers which `name` means.
+    /// Applications know one container by several names, such as its service, an alias, and its own
+    /// name.
     pub(crate) fn listed_synonym(
         &self,
-        asker: Asker,
+        querier: DnsClient,
         rules: &Arc<NameRules>,
         name: &str,
     ) -> Option<String> {
-        let meant = self.local_addresses(asker, rules, name);
+        let meant = self.local_addresses(querier, rules, name);
         if meant.is_empty() {
             return None;
         }
 
         rules
             .listed_names()
-            .find(|listed| meant.is_subset(&self.local_addresses(asker, rules, listed)))
+            .find(|listed| meant.is_subset(&self.local_addresses(querier, rules, listed)))
             .map(str::to_owned)
     }
 
     fn local_addresses(
         &self,
-        asker: Asker,
+        querier: DnsClient,
         rules: &Arc<NameRules>,
         name: &str,
     ) -> BTreeSet<IpAddr> {
-        self.resolve_locally(asker, rules, name)
+        self.resolve_locally(querier, rules, name)
             .iter()
             .map(|resolution| resolution.address)
             .collect()
     }
 
-    /// Returns what a name of the cluster means to an asker, in each spelling of the name.
-    fn resolve_locally(&self, asker: Asker, rules: &Arc<NameRules>, name: &str) -> Vec<Resolution> {
+    /// Returns what a name of the cluster means to a querier, in each spelling of the name.
+    fn resolve_locally(
+        &self,
+        querier: DnsClient,
+        rules: &Arc<NameRules>,
+        name: &str,
+    ) -> Vec<NameResolution> {
         let mut builder = ResponseBuilder::new(
             self.local.clone().beside_docker(),
             SmallRng::seed_from_u64(0),
         );
         builder.rules = Some(Arc::clone(rules));
-        let client = Client {
+        let client = QueryClient {
             transport: Transport::Tcp,
             subnet: None,
-            access: Access::Full,
-            asker,
+            access: ClientAccess::Full,
+            querier,
         };
 
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let mut all = Vec::new();
-        // A name with a dot is not also tried in the local domain, where a member's project `dev` can have an `example.dev`.
+        // A name with a dot is not also tried in the local domain, where a member's project `dev`
+        // can have an `example.dev`.
         for name in self.egress.spellings(name) {
             let Some(encoded) = zone::wire(&name) else {
                 continue;
@@ -106,7 +116,7 @@ impl Shared {
                     client,
                     &mut out,
                 );
-                if let (Verdict::Local, Some(answer)) = (verdict, Response::read(&out)) {
+                if let (QueryVerdict::Local, Some(answer)) = (verdict, DnsResponse::read(&out)) {
                     let mut spellings = self.egress.spellings(name.clone());
                     spellings.retain(|name| !rules.has_as_outside(name, &self.egress.domain));
                     all.extend(
@@ -122,7 +132,7 @@ impl Shared {
     }
 }
 
-impl Handle {
+impl DnsServerHandle {
     /// Starts a dry run, in which the caller sends queries from the namespace of a container.
     #[must_use]
     pub fn dry_run(&self) -> DryRun<'_> {
@@ -131,18 +141,23 @@ impl Handle {
         DryRun(runs)
     }
 
-    /// Returns what a name of the cluster means to the container with the address `client`, under each name that its rules may
-    /// have for it.
+    /// Returns what a name of the cluster means to the container with the address `client`, under
+    /// each name that its rules may have for it.
     #[must_use]
     pub fn resolve_locally(
         &self,
         client: IpAddr,
         rules: &Arc<NameRules>,
         name: &str,
-    ) -> Vec<Resolution> {
-        let mut all = self.0.resolve_locally(Asker::Address(client), rules, name);
-        if let Some(listed) = self.0.listed_synonym(Asker::Address(client), rules, name) {
-            all.extend(all.clone().into_iter().map(|resolution| Resolution {
+    ) -> Vec<NameResolution> {
+        let mut all = self
+            .0
+            .resolve_locally(DnsClient::Address(client), rules, name);
+        if let Some(listed) = self
+            .0
+            .listed_synonym(DnsClient::Address(client), rules, name)
+        {
+            all.extend(all.clone().into_iter().map(|resolution| NameResolution {
                 name: listed.clone(),
                 ..resolution
             }));
@@ -160,10 +175,13 @@ impl Handle {
     #[must_use]
     pub fn chosen_servers(&self, client: IpAddr) -> Vec<IpAddr> {
         let zone = self.0.zone.read();
-        zone.containers.nameservers(Asker::Address(client)).to_vec()
+        zone.containers
+            .nameservers(DnsClient::Address(client))
+            .to_vec()
     }
 
-    /// Returns an address that the upstream servers of that container have for a name, preferably of IPv4.
+    /// Returns an address that the upstream servers of that container have for a name, preferably
+    /// of IPv4.
     pub async fn resolve_outside(&self, client: IpAddr, name: &str) -> Option<IpAddr> {
         let mut upstream = Arc::clone(self.0.upstream(true));
         let chosen = self.chosen_servers(client);

@@ -1,38 +1,39 @@
 //! Queries of containers with egress rules (control.md 6.10).
 //!
-//! An answer leaves only after the kernel allows its addresses, so no first packet is denied. A sandbox resolves only the names
-//! that it lists, and nothing but the question goes to an upstream server.
+//! An answer leaves only after the kernel allows its addresses, so no first packet is denied. A
+//! sandbox resolves only the names that it lists, and nothing but the question goes to an upstream
+//! server.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
-use weave_policy::domains::{Clients, NameRules, Resolution};
+use weave_policy::domains::{Clients, NameResolution, NameRules};
 use weave_types::hostname::strip_domain;
 
-use crate::answer::{Verdict, put_error, put_servfail};
-use crate::clients::{Restricted, Table};
+use crate::answer::{QueryVerdict, put_error, put_servfail};
+use crate::clients::{DnsClientTable, RestrictedClient};
 use crate::dry_run::DryRuns;
-use crate::lookups::{Fate, Lookups};
-use crate::wire::{self, Query, Response, rcode};
+use crate::lookups::{QueryFate, RecentLookups};
+use crate::wire::{self, DnsResponse, Query, rcode};
 
 /// Time for which an answer waits for the kernel.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Request to let a container reach the addresses of an answer.
 #[derive(Debug)]
-pub struct Opening {
+pub struct EgressOpening {
     /// An address of the container.
     pub client: IpAddr,
     /// Addresses, with the name.
-    pub resolved: Vec<Resolution>,
+    pub resolved: Vec<NameResolution>,
     /// Time for which the container may cache them.
     pub ttl: Duration,
     done: oneshot::Sender<()>,
 }
 
-impl Opening {
+impl EgressOpening {
     /// Releases the answer, or makes the query fail.
     pub fn finish(self, result: Result<(), String>) {
         match result {
@@ -44,8 +45,8 @@ impl Opening {
     }
 }
 
-impl Restricted {
-    /// Returns whether a query that has passed [`Egress::screen`] may go to an upstream server.
+impl RestrictedClient {
+    /// Returns whether a query that has passed [`DnsEgress::screen`] may go to an upstream server.
     pub(crate) fn may_forward(&self, message: &[u8]) -> bool {
         let question = Query::read(message).ok().and_then(|query| query.question);
         let name = question
@@ -56,22 +57,22 @@ impl Restricted {
 }
 
 /// State that all servers of a host share.
-pub(crate) struct Egress {
+pub(crate) struct DnsEgress {
     /// Local domain in lower case, without a final dot.
     pub(crate) domain: String,
-    clients: RwLock<Table>,
-    pub(crate) opener: OnceLock<mpsc::UnboundedSender<Opening>>,
-    pub(crate) lookups: Lookups,
+    clients: RwLock<DnsClientTable>,
+    pub(crate) opener: OnceLock<mpsc::UnboundedSender<EgressOpening>>,
+    pub(crate) lookups: RecentLookups,
     pub(crate) dry_runs: DryRuns,
 }
 
-impl Egress {
+impl DnsEgress {
     pub(crate) fn new(domain: String, awaits_policy: bool) -> Self {
         Self {
             domain,
-            clients: RwLock::new(Table::new(awaits_policy)),
+            clients: RwLock::new(DnsClientTable::new(awaits_policy)),
             opener: OnceLock::new(),
-            lookups: Lookups::default(),
+            lookups: RecentLookups::default(),
             dry_runs: DryRuns::default(),
         }
     }
@@ -81,11 +82,12 @@ impl Egress {
         table.set(clients, Instant::now());
     }
 
-    pub(crate) fn clients(&self) -> RwLockReadGuard<'_, Table> {
+    pub(crate) fn clients(&self) -> RwLockReadGuard<'_, DnsClientTable> {
         self.clients.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the names by which a rule may know the name of a query. A short name means the same with the local domain.
+    /// Returns the names by which a rule may know the name of a query. A short name means the same
+    /// with the local domain.
     pub(crate) fn spellings(&self, name: String) -> Vec<String> {
         match strip_domain(&name, &self.domain) {
             Some(short) if !short.contains('.') => vec![short.to_owned(), name],
@@ -94,14 +96,15 @@ impl Egress {
         }
     }
 
-    /// Returns the query of a client whose lookups are limited, without anything but its question. `search` has the client's
-    /// search domains.
+    /// Returns the query of a client whose lookups are limited, without anything but its question.
+    /// `search` has the client's search domains.
     ///
     /// # Errors
-    /// The response, if the name is not listed. NXDOMAIN lets a resolver go on with its search list.
+    /// The response, if the name is not listed. NXDOMAIN lets a resolver go on with its search
+    /// list.
     pub(crate) fn screen(
         &self,
-        client: &mut Restricted,
+        client: &mut RestrictedClient,
         search: &[String],
         message: &[u8],
         find_synonym: impl Fn(&Arc<NameRules>, &str) -> Option<String>,
@@ -133,7 +136,8 @@ impl Egress {
         if !self.dry_runs.include(message)
             && let Some(missing) = self.missing_name(&client.rules, search, &name, is_container)
         {
-            self.lookups.report(client.address, missing, Fate::Refused);
+            self.lookups
+                .report(client.address, missing, QueryFate::Refused);
         }
 
         let mut response = Vec::new();
@@ -146,8 +150,8 @@ impl Egress {
         spellings.iter().any(|name| rules.may_resolve(name))
     }
 
-    /// Returns the name that `weave flows` shows for a refused query; `None` if a resolver has made the query by itself, such as
-    /// on its way through the search list to a listed name.
+    /// Returns the name that `weave flows` shows for a refused query; `None` if a resolver has made
+    /// the query by itself, such as on its way through the search list to a listed name.
     fn missing_name<'a>(
         &self,
         rules: &NameRules,
@@ -178,11 +182,12 @@ impl Egress {
         needs_full_name.then_some(name)
     }
 
-    /// Waits until the client may reach the addresses in a response, if a rule has their name. A failure becomes SERVFAIL.
+    /// Waits until the client may reach the addresses in a response, if a rule has their name. A
+    /// failure becomes SERVFAIL.
     pub(crate) async fn open(
         &self,
-        client: &Restricted,
-        verdict: Verdict,
+        client: &RestrictedClient,
+        verdict: QueryVerdict,
         request: &[u8],
         response: &mut Vec<u8>,
     ) {
@@ -196,7 +201,7 @@ impl Egress {
             .chain(client.synonym.clone())
             .filter(|name| client.rules.has(name))
             .filter(|name| {
-                verdict != Verdict::Local || !client.rules.has_as_outside(name, &self.domain)
+                verdict != QueryVerdict::Local || !client.rules.has_as_outside(name, &self.domain)
             });
         let resolved: Vec<_> = names
             .flat_map(|name| resolutions(&name, &answer, verdict))
@@ -206,7 +211,7 @@ impl Egress {
         }
 
         let (done, is_done) = oneshot::channel();
-        let opening = Opening {
+        let opening = EgressOpening {
             client: client.address,
             resolved,
             ttl: Duration::from_secs(answer.ttl.into()),
@@ -231,20 +236,21 @@ impl Egress {
             && let Some((name, answer)) = self.read(request, response)
         {
             if answer.has_services {
-                self.lookups.report(client, &name, Fate::Referred);
+                self.lookups.report(client, &name, QueryFate::Referred);
             }
             self.lookups
-                .add(client, resolutions(&name, &answer, Verdict::Forward));
+                .add(client, resolutions(&name, &answer, QueryVerdict::Forward));
         }
     }
 
-    /// Returns the name of a query, and its response if that has addresses or services. A dry run counts as having neither.
-    fn read(&self, request: &[u8], response: &[u8]) -> Option<(String, Response)> {
+    /// Returns the name of a query, and its response if that has addresses or services. A dry run
+    /// counts as having neither.
+    fn read(&self, request: &[u8], response: &[u8]) -> Option<(String, DnsResponse)> {
         if self.dry_runs.include(request) {
             return None;
         }
 
-        let answer = Response::read(response)
+        let answer = DnsResponse::read(response)
             .filter(|answer| !answer.addresses.is_empty() || answer.has_services)?;
         Some((
             wire::text(Query::read(request).ok()?.question?.name),
@@ -253,14 +259,18 @@ impl Egress {
     }
 }
 
-pub(crate) fn resolutions(name: &str, answer: &Response, verdict: Verdict) -> Vec<Resolution> {
+pub(crate) fn resolutions(
+    name: &str,
+    answer: &DnsResponse,
+    verdict: QueryVerdict,
+) -> Vec<NameResolution> {
     answer
         .addresses
         .iter()
-        .map(|address| Resolution {
+        .map(|address| NameResolution {
             address: address.to_canonical(),
             name: name.to_owned(),
-            is_local: verdict == Verdict::Local,
+            is_local: verdict == QueryVerdict::Local,
         })
         .collect()
 }

@@ -1,16 +1,16 @@
 //! DNS inside a container while the daemon doesn't answer (control.md 8.7).
 //!
-//! Queries go to Docker's server, which knows outside names and this host's containers. It doesn't know the containers
-//! of other hosts, so its denials and its answers for short names may be wrong. Those queries wait for the daemon for a
-//! limited time. After that, Docker's answer is passed on, but a denial becomes SERVFAIL, which resolvers treat as
-//! temporary.
+//! Queries go to Docker's server, which knows outside names and this host's containers. It doesn't
+//! know the containers of other hosts, so its denials and its answers for short names may be wrong.
+//! Those queries wait for the daemon for a limited time. After that, Docker's answer is passed on,
+//! but a denial becomes SERVFAIL, which resolvers treat as temporary.
 //!
-//! States of a socket's relay: *expecting* the daemon until the deadline; *overdue* after it, when no query
-//! waits; *handed back* once the daemon returns, when waiting queries go to it and the socket is no longer
-//! read.
+//! States of a socket's relay: *expecting* the daemon until the deadline; *overdue* after it, when
+//! no query waits; *handed back* once the daemon returns, when waiting queries go to it and the
+//! socket is no longer read.
 //!
-//! Invariants: no state is entered twice, a denial from Docker never reaches the client, and waiting queries
-//! never take all the room for pending ones.
+//! Invariants: no state is entered twice, a denial from Docker never reaches the client, and
+//! waiting queries never take all the room for pending ones.
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,15 +33,16 @@ use super::wire::{HEADER, RCODE, rcode};
 
 /// Maximum number of unanswered queries, or of TCP connections, of one container.
 pub(crate) const MAX_PENDING: usize = 256;
-/// Maximum number of those that wait for the daemon. Further ones are dropped, which leaves room for outside names.
+/// Maximum number of those that wait for the daemon. Further ones are dropped, which leaves room
+/// for outside names.
 const MAX_WAITING: usize = 192;
 /// How long a server may take to answer, and a TCP client to send or receive.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a datagram, in bytes.
 const MAX_DATAGRAM: usize = 4096;
 
-/// Answers on a container's UDP socket until `stop` completes, which means that the daemon reads the socket again.
-/// The daemon is expected back within `expected_within`.
+/// Answers on a container's UDP socket until `stop` completes, which means that the daemon reads
+/// the socket again. The daemon is expected back within `expected_within`.
 ///
 /// # Errors
 /// If the socket fails.
@@ -51,7 +52,7 @@ pub async fn serve_udp(
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     socket.set_nonblocking(true)?;
-    let relay = Relay::new(socket.as_fd().try_clone_to_owned()?, expected_within)?;
+    let relay = FallbackRelay::new(socket.as_fd().try_clone_to_owned()?, expected_within)?;
     let socket = Arc::new(UdpSocket::from_std(socket)?);
 
     let next = || async {
@@ -79,7 +80,7 @@ pub async fn serve_tcp(
     expected_within: Duration,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let relay = Relay::new(listener.as_fd().try_clone_to_owned()?, expected_within)?;
+    let relay = FallbackRelay::new(listener.as_fd().try_clone_to_owned()?, expected_within)?;
     let listener = TcpListener::from_std(listener)?;
 
     let next = || async {
@@ -91,7 +92,7 @@ pub async fn serve_tcp(
     relay.serve(next, stop).await
 }
 
-async fn serve_connection(mut client: TcpStream, relay: Arc<Relay>) -> io::Result<()> {
+async fn serve_connection(mut client: TcpStream, relay: Arc<FallbackRelay>) -> io::Result<()> {
     while !*relay.daemon_is_back.borrow() {
         let query = timeout(TIMEOUT, read_query(&mut client)).await??;
         let response = relay.resolve(&query).await?;
@@ -101,7 +102,7 @@ async fn serve_connection(mut client: TcpStream, relay: Arc<Relay>) -> io::Resul
 }
 
 /// State that the queries on one socket share.
-struct Relay {
+struct FallbackRelay {
     socket: socket2::Socket,
     address: SocketAddr,
     /// Time after which queries no longer wait for the daemon.
@@ -110,7 +111,7 @@ struct Relay {
     waiting: Semaphore,
 }
 
-impl Relay {
+impl FallbackRelay {
     fn new(socket: OwnedFd, expected_within: Duration) -> io::Result<Arc<Self>> {
         let socket = socket2::Socket::from(socket);
         Ok(Arc::new(Self {
@@ -297,7 +298,7 @@ mod tests {
     async fn check_wait_for_daemon() -> io::Result<()> {
         let socket = std::net::UdpSocket::bind("127.0.0.12:0")?;
         socket.set_nonblocking(true)?;
-        let relay = Relay::new(socket.try_clone()?.into(), Duration::from_secs(600))?;
+        let relay = FallbackRelay::new(socket.try_clone()?.into(), Duration::from_secs(600))?;
         let daemon = async {
             relay.daemon_is_back.send_replace(true);
             let socket = UdpSocket::from_std(socket)?;

@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use weave_mesh::fuzzing::{Surroundings, channel};
+use weave_mesh::fuzzing::{FuzzingContext, channel};
 use weave_mesh::reconcile::Reconcile as _;
 use weave_types::name::PeerName;
 
-use crate::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
-use crate::cache::{Cache, put_answer, put_key};
+use crate::answer::{ClientAccess, LocalDomain, QueryClient, QueryVerdict, ResponseBuilder};
+use crate::cache::{ResponseCache, put_answer, put_key};
 use crate::shadowing::OutsideNames;
 use crate::wire::{Query, Transport};
-use weave_names::containers::Asker;
-use weave_names::entry::{NameScope, Tags};
+use weave_names::containers::DnsClient;
+use weave_names::entry::{EntryTags, NameScope};
 use weave_names::names::Names;
-use weave_names::zone::{Answer, Zone};
+use weave_names::zone::{Zone, ZoneAnswer};
 
 const DOMAIN: &str = "weave.local.";
 const NAME: &str = "web.weave.local.";
@@ -32,30 +32,30 @@ pub fn message(data: &[u8]) {
     let ipv6 = Some(1.into());
     zone.set(
         NAME,
-        vec![Answer {
+        vec![ZoneAnswer {
             addr,
             ipv6,
             origin: PeerName::MIN,
             local: true,
             reachable: true,
-            tags: Tags::default(),
+            tags: EntryTags::default(),
             scope: NameScope::of("shop"),
         }],
     );
     zone.set_reverse(
         [10, 32, 0, 1].into(),
-        Some((NAME, NameScope::of("shop"), Tags::default())),
+        Some((NAME, NameScope::of("shop"), EntryTags::default())),
     );
 
     for (local, access) in [
-        (local.clone().beside_docker(), Access::Full),
-        (local, Access::Local),
+        (local.clone().beside_docker(), ClientAccess::Full),
+        (local, ClientAccess::Local),
     ] {
-        let client = Client {
+        let client = QueryClient {
             transport: Transport::Udp,
             subnet: None,
             access,
-            asker: Asker::Address([10, 32, 0, 1].into()),
+            querier: DnsClient::Address([10, 32, 0, 1].into()),
         };
         let verdict = ResponseBuilder::new(local, SmallRng::seed_from_u64(1)).answer(
             data,
@@ -65,7 +65,7 @@ pub fn message(data: &[u8]) {
             &mut out,
         );
 
-        if !matches!(verdict, Verdict::Forward | Verdict::Ignore) {
+        if !matches!(verdict, QueryVerdict::Forward | QueryVerdict::Ignore) {
             assert!(
                 Query::read(&out).is_ok() && out[..2] == data[..2],
                 "a response is valid, and has the query's ID"
@@ -75,7 +75,7 @@ pub fn message(data: &[u8]) {
 
     let mut key = Vec::new();
     put_key(data, Transport::Udp, &mut key);
-    Cache::default().put(key.into(), &Arc::from(data), 0);
+    ResponseCache::default().put(key.into(), &Arc::from(data), 0);
     put_answer(data, data, 5, &mut out);
 }
 
@@ -104,6 +104,6 @@ pub fn names(data: &[u8]) {
 #[must_use]
 pub fn records() -> Vec<u8> {
     let mut names = Names::new(PeerName::MIN, DOMAIN);
-    let _ = names.register(&mut Surroundings, "c1", [10, 32, 0, 1].into(), NAME);
+    let _ = names.register(&mut FuzzingContext, "c1", [10, 32, 0, 1].into(), NAME);
     names.records(&mut names.versions(), usize::MAX)
 }

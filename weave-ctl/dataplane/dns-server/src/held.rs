@@ -1,5 +1,5 @@
-//! Queries that have to wait: for the zone after a start (see [`weave_names::gaps`]), for a check of outside names, for
-//! their client's egress rules, or for Docker's server.
+//! Queries that have to wait: for the zone after a start (see [`weave_names::gaps`]), for a check
+//! of outside names, for their client's egress rules, or for Docker's server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,14 +8,15 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
 
-use super::answer::{ResponseBuilder, Verdict, put_error, put_servfail};
-use super::client_networks::Arrival;
-use super::clients::Admission;
-use super::server::Shared;
+use super::answer::{QueryVerdict, ResponseBuilder, put_error, put_servfail};
+use super::client_networks::QueryArrival;
+use super::clients::QueryAdmission;
+use super::server::DnsServerState;
 use super::tcp::resolve_upstream;
 use crate::wire::rcode;
 
-/// Maximum number of held UDP queries of one server. Further ones are dropped, and their clients repeat them.
+/// Maximum number of held UDP queries of one server. Further ones are dropped, and their clients
+/// repeat them.
 pub(crate) const MAX_HELD: usize = 1024;
 /// Interval at which a held query is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -24,13 +25,13 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Query with its sender.
 #[derive(Clone)]
-pub(crate) struct Request {
+pub(crate) struct DnsRequest {
     pub(crate) message: Vec<u8>,
-    pub(crate) arrival: Arrival,
+    pub(crate) arrival: QueryArrival,
 }
 
 /// Returns the response to a query as soon as it is known; nothing if there is to be none.
-pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
+pub(crate) async fn answer(shared: &DnsServerState, mut request: DnsRequest) -> Vec<u8> {
     let mut builder = ResponseBuilder::new(
         shared.local.clone(),
         SmallRng::seed_from_u64(rand::random()),
@@ -42,12 +43,12 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
     while Instant::now() < deadline {
         let unconfirmed = from_docker.take();
         let client = shared.identify(&request.arrival);
-        let admission = shared.admit(&shared.zone.read(), client.asker, &request.arrival);
+        let admission = shared.admit(&shared.zone.read(), client.querier, &request.arrival);
         let mut restricted = match admission {
-            Admission::Unrestricted => None,
-            Admission::Restricted(restricted) => Some(restricted),
-            Admission::Ended => return Vec::new(),
-            Admission::Unknown => {
+            QueryAdmission::Unrestricted => None,
+            QueryAdmission::Restricted(restricted) => Some(restricted),
+            QueryAdmission::Ended => return Vec::new(),
+            QueryAdmission::Unknown => {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
@@ -58,15 +59,15 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
             .as_mut()
             .filter(|client| client.rules.limits_lookups())
         {
-            let search = outside.search_list(&shared.zone.read(), client.asker);
+            let search = outside.search_list(&shared.zone.read(), client.querier);
             match shared
                 .egress
                 .screen(limited, &search.domains, &request.message, |rules, name| {
-                    shared.listed_synonym(client.asker, rules, name)
+                    shared.listed_synonym(client.querier, rules, name)
                 }) {
                 Ok(question) => request.message = question,
                 Err(response) => {
-                    shared.counters.count(Verdict::Refused);
+                    shared.counters.count(QueryVerdict::Refused);
                     return response;
                 }
             }
@@ -83,15 +84,15 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
         shared.counters.count(verdict);
 
         let upstream = match &restricted {
-            Some(restricted) => shared.upstream_for(restricted, client.asker),
+            Some(restricted) => shared.upstream_for(restricted, client.querier),
             None => shared.upstream(builder.bypasses_docker),
         };
         match verdict {
-            Verdict::Hold if builder.unchecked.is_empty() => {
+            QueryVerdict::Hold if builder.unchecked.is_empty() => {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
-            Verdict::Hold => {
+            QueryVerdict::Hold => {
                 shared
                     .outside
                     .check(std::mem::take(&mut builder.unchecked), upstream)
@@ -99,26 +100,26 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                 continue;
             }
             // An unlisted or denied name never leaves the host, whatever the type of the query.
-            Verdict::Forward
+            QueryVerdict::Forward
                 if restricted
                     .as_ref()
                     .is_some_and(|client| !client.may_forward(&request.message)) =>
             {
                 put_error(&request.message, rcode::NXDOMAIN, &mut out);
             }
-            // Docker's server knows no projects, and may learn of a new container while it has the query. So its response
-            // counts only if the zone leaves the name to it afterwards, too.
-            Verdict::Forward if shared.is_docker(upstream) => match unconfirmed {
+            // Docker's server knows no projects, and may learn of a new container while it has the
+            // query. So its response counts only if the zone leaves the name to it afterwards, too.
+            QueryVerdict::Forward if shared.is_docker(upstream) => match unconfirmed {
                 Some(response) => out = response,
                 None => {
                     from_docker = Some(
-                        resolve_upstream(shared, upstream, client.asker, request.clone()).await,
+                        resolve_upstream(shared, upstream, client.querier, request.clone()).await,
                     );
                     continue;
                 }
             },
-            Verdict::Forward => {
-                out = resolve_upstream(shared, upstream, client.asker, request.clone()).await
+            QueryVerdict::Forward => {
+                out = resolve_upstream(shared, upstream, client.querier, request.clone()).await
             }
             _ => {}
         }
@@ -132,7 +133,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
         return out;
     }
 
-    shared.counters.count(Verdict::Failed);
+    shared.counters.count(QueryVerdict::Failed);
     put_servfail(&request.message, &mut out);
     out
 }

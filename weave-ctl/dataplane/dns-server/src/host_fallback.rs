@@ -1,7 +1,7 @@
 //! DNS at the host's addresses while the daemon doesn't answer (control.md 8.7).
 //!
-//! Outside names go to the daemon's upstream servers, for the same clients. Names that only the daemon can know fail with
-//! SERVFAIL, which resolvers treat as temporary.
+//! Outside names go to the daemon's upstream servers, for the same clients. Names that only the
+//! daemon can know fail with SERVFAIL, which resolvers treat as temporary.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -15,17 +15,17 @@ use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weave_names::containers::Asker;
-use weave_sockets::Key;
+use weave_names::containers::DnsClient;
+use weave_sockets::SocketKey;
 use weave_types::address::IpNetwork;
 use weave_types::sockopt;
 
-use super::answer::{Access, put_servfail};
-use super::batch::{self, Batch};
-use super::client_networks::{Arrival, ClientNetworks};
+use super::answer::{ClientAccess, put_servfail};
+use super::batch::{self, DatagramBatch};
+use super::client_networks::{ClientNetworks, QueryArrival};
 use super::fallback::{MAX_PENDING, TIMEOUT, has_single_label, read_query, write_frame};
-use super::quota::{Quota, Slot};
-use super::server::Listen;
+use super::quota::{Quota, QuotaSlot};
+use super::server::DnsListenMode;
 use super::upstream::{ServerSource, Upstream};
 use super::wire::{QR, Query, RCODE, Transport, rcode};
 use super::{tcp, udp};
@@ -35,16 +35,17 @@ const REVERSE: &[u8] = b"\x04arpa\0";
 
 /// What another process needs to answer in a server's place.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Settings {
+pub struct HostFallbackSettings {
     /// Lower-cased local domain in wire format.
     pub(crate) domain: Box<[u8]>,
-    pub(crate) listen: Listen,
+    pub(crate) listen: DnsListenMode,
     pub(crate) addresses: Vec<SocketAddrV4>,
     pub(crate) networks: ClientNetworks,
     /// Clients that get no answer, because only the daemon knows which names they may resolve.
     #[serde(default)]
     pub(crate) sandboxes: Vec<IpAddr>,
-    /// Subnets of internal networks. Their containers get no answer either, from whichever address they ask.
+    /// Subnets of internal networks. Their containers get no answer either, from whichever address
+    /// they ask.
     #[serde(default)]
     pub(crate) internal_subnets: Vec<IpNetwork>,
     pub(crate) resolv_conf: Option<PathBuf>,
@@ -52,10 +53,10 @@ pub struct Settings {
     pub(crate) timeout: Duration,
 }
 
-impl Settings {
+impl HostFallbackSettings {
     /// Returns the keys of the server's sockets.
     #[must_use]
-    pub fn keys(&self) -> Vec<Key> {
+    pub fn keys(&self) -> Vec<SocketKey> {
         self.addresses.iter().copied().flat_map(keys_at).collect()
     }
 
@@ -73,8 +74,8 @@ impl Settings {
     /// Opens one of the server's sockets again.
     ///
     /// # Errors
-    /// If the key is not one of [`Settings::keys`], or its port is in use.
-    pub fn bind(&self, key: &Key) -> io::Result<OwnedFd> {
+    /// If the key is not one of [`HostFallbackSettings::keys`], or its port is in use.
+    pub fn bind(&self, key: &SocketKey) -> io::Result<OwnedFd> {
         let found = self
             .addresses
             .iter()
@@ -82,7 +83,7 @@ impl Settings {
         let address = *found.ok_or(io::ErrorKind::InvalidInput)?;
 
         let socket = match key {
-            Key::Tcp(_) => OwnedFd::from(tcp::bind(address)?),
+            SocketKey::Tcp(_) => OwnedFd::from(tcp::bind(address)?),
             _ => OwnedFd::from(udp::bind(address)?),
         };
         if self.listen.redirects_to(address) {
@@ -92,8 +93,11 @@ impl Settings {
     }
 }
 
-fn keys_at(address: SocketAddrV4) -> [Key; 2] {
-    [Key::Tcp(address.into()), Key::Udp(address.into(), 0)]
+fn keys_at(address: SocketAddrV4) -> [SocketKey; 2] {
+    [
+        SocketKey::Tcp(address.into()),
+        SocketKey::Udp(address.into(), 0),
+    ]
 }
 
 /// Answers on one of the server's sockets until `stop` completes.
@@ -101,9 +105,9 @@ fn keys_at(address: SocketAddrV4) -> [Key; 2] {
 /// # Errors
 /// If the socket fails.
 pub async fn serve(
-    key: &Key,
+    key: &SocketKey,
     socket: OwnedFd,
-    settings: Settings,
+    settings: HostFallbackSettings,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let source = ServerSource::File(settings.resolv_conf.clone(), settings.upstream_port);
@@ -111,7 +115,7 @@ pub async fn serve(
     settings
         .listen
         .exclude_from(&upstream, settings.addresses.iter().copied());
-    let forwarder = Arc::new(Forwarder {
+    let forwarder = Arc::new(FallbackForwarder {
         settings,
         upstream,
         pending: Quota::new(MAX_PENDING),
@@ -119,7 +123,7 @@ pub async fn serve(
 
     let serving = async {
         match key {
-            Key::Tcp(_) => forwarder.serve_tcp(socket.into()).await,
+            SocketKey::Tcp(_) => forwarder.serve_tcp(socket.into()).await,
             _ => forwarder.serve_udp(socket.into()).await,
         }
     };
@@ -130,18 +134,18 @@ pub async fn serve(
     }
 }
 
-struct Forwarder {
-    settings: Settings,
+struct FallbackForwarder {
+    settings: HostFallbackSettings,
     upstream: Upstream,
     /// Quota of unanswered datagrams, or of connections.
     pending: Arc<Quota>,
 }
 
-impl Forwarder {
+impl FallbackForwarder {
     async fn serve_udp(self: Arc<Self>, socket: std::net::UdpSocket) -> io::Result<()> {
         socket.set_nonblocking(true)?;
         let socket = Arc::new(UdpSocket::from_std(socket)?);
-        let mut received = Batch::default();
+        let mut received = DatagramBatch::default();
         let mut jobs = JoinSet::new();
 
         loop {
@@ -190,7 +194,7 @@ impl Forwarder {
     async fn serve_connection(
         self: Arc<Self>,
         mut client: TcpStream,
-        _slot: Slot,
+        _slot: QuotaSlot,
     ) -> io::Result<()> {
         loop {
             let query = timeout(TIMEOUT, read_query(&mut client)).await??;
@@ -202,14 +206,14 @@ impl Forwarder {
     }
 
     /// Returns a slot, unless the client may not resolve outside names or has used its share.
-    fn admit(&self, arrival: &Arrival) -> Option<Slot> {
+    fn admit(&self, arrival: &QueryArrival) -> Option<QuotaSlot> {
         let client = self.settings.networks.client(arrival);
         let is_sandbox = self.settings.sandboxes.contains(&arrival.source.into());
 
         let mut internal = self.settings.internal_subnets.iter();
-        let is_internal = matches!(client.asker, Asker::Address(own) if internal.any(|subnet| subnet.contains(own)));
+        let is_internal = matches!(client.querier, DnsClient::Address(own) if internal.any(|subnet| subnet.contains(own)));
 
-        if client.access != Access::Full || is_sandbox || is_internal {
+        if client.access != ClientAccess::Full || is_sandbox || is_internal {
             return None;
         }
 
@@ -275,9 +279,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "nameserver 127.0.0.1\n").unwrap();
         let address: SocketAddrV4 = "127.0.0.2:0".parse().unwrap();
-        let settings = Settings {
+        let settings = HostFallbackSettings {
             domain: weave_names::zone::wire("weave.local.").unwrap(),
-            listen: Listen::At(address),
+            listen: DnsListenMode::At(address),
             addresses: vec![address],
             networks: ClientNetworks::default(),
             sandboxes: Vec::new(),
@@ -288,7 +292,7 @@ mod tests {
         };
         assert!(settings.is_reached_at(*address.ip()));
         assert!(!settings.is_reached_at(Ipv4Addr::new(192, 0, 2, 1)));
-        let key = Key::Udp(address.into(), 0);
+        let key = SocketKey::Udp(address.into(), 0);
         let socket = std::net::UdpSocket::from(settings.bind(&key).unwrap());
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.connect(socket.local_addr().unwrap()).await.unwrap();

@@ -1,12 +1,12 @@
-//! Outside names that containers have asked for lately. They give flows their names, and let connections survive the first rule
-//! that allows them by name.
+//! Outside names that containers have asked for lately. They give flows their names, and let
+//! connections survive the first rule that allows them by name.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Mutex;
 
 use tokio::sync::Notify;
-use weave_policy::domains::Resolution;
+use weave_policy::domains::NameResolution;
 
 use crate::upstream::lock;
 
@@ -17,31 +17,31 @@ const MAX_ENTRIES: usize = 512;
 
 /// Recent lookups, by an address of the client.
 #[derive(Default)]
-pub struct Lookups {
-    state: Mutex<State>,
+pub struct RecentLookups {
+    state: Mutex<LookupHistory>,
     has_news: Notify,
 }
 
 #[derive(Default)]
-struct State {
-    clients: HashMap<IpAddr, Client>,
+struct LookupHistory {
+    clients: HashMap<IpAddr, ClientLookups>,
     /// Number of the latest lookup.
     serial: u64,
 }
 
 #[derive(Default)]
-struct Client {
+struct ClientLookups {
     /// Number of the latest lookup that has given each result.
-    resolved: HashMap<Resolution, u64>,
+    resolved: HashMap<NameResolution, u64>,
     /// Number of queries for each name that is not reported yet.
-    unreported: BTreeMap<(String, Fate), u64>,
+    unreported: BTreeMap<(String, QueryFate), u64>,
     /// Number of the client's latest lookup.
     serial: u64,
 }
 
 /// Reason why a query leads to no connection with its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fate {
+pub enum QueryFate {
     /// The client's label does not list the name.
     Refused,
     /// SRV records have referred the client to other names.
@@ -50,8 +50,8 @@ pub enum Fate {
 
 /// Queries for one name that no connection shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Queries {
-    pub fate: Fate,
+pub struct UnreportedQueries {
+    pub fate: QueryFate,
     /// An address of the container.
     pub client: IpAddr,
     /// Printable name in lower case, without a final dot or a search domain.
@@ -60,9 +60,10 @@ pub struct Queries {
     pub count: u64,
 }
 
-impl State {
-    /// Returns the entry of a client that has just asked. A new one replaces the client that has been silent longest.
-    fn client(&mut self, address: IpAddr) -> &mut Client {
+impl LookupHistory {
+    /// Returns the entry of a client that has just asked. A new one replaces the client that has
+    /// been silent longest.
+    fn client(&mut self, address: IpAddr) -> &mut ClientLookups {
         if self.clients.len() >= MAX_CLIENTS && !self.clients.contains_key(&address) {
             let oldest = self.clients.values().map(|client| client.serial).min();
             self.clients
@@ -76,9 +77,9 @@ impl State {
     }
 }
 
-impl Lookups {
+impl RecentLookups {
     /// Remembers the results of a lookup from an address.
-    pub fn add(&self, client: IpAddr, resolved: Vec<Resolution>) {
+    pub fn add(&self, client: IpAddr, resolved: Vec<NameResolution>) {
         let mut state = lock(&self.state);
         let client = state.client(client);
         client.resolved.extend(
@@ -96,7 +97,7 @@ impl Lookups {
         }
     }
 
-    pub(crate) fn report(&self, client: IpAddr, name: &str, fate: Fate) {
+    pub(crate) fn report(&self, client: IpAddr, name: &str, fate: QueryFate) {
         let mut state = lock(&self.state);
         let unreported = &mut state.client(client).unreported;
         let key = (name.to_owned(), fate);
@@ -106,9 +107,10 @@ impl Lookups {
         self.has_news.notify_one();
     }
 
-    /// Returns what the client with this address has resolved, the latest last. A container may ask from any of its addresses.
+    /// Returns what the client with this address has resolved, the latest last. A container may ask
+    /// from any of its addresses.
     #[must_use]
-    pub fn resolved_by(&self, client: IpAddr) -> Vec<Resolution> {
+    pub fn resolved_by(&self, client: IpAddr) -> Vec<NameResolution> {
         let state = lock(&self.state);
         let mut all: Vec<_> = state
             .clients
@@ -129,10 +131,11 @@ impl Lookups {
         lock(&self.state).serial
     }
 
-    /// Returns the names that have led a container with the addresses `own` to a server: those of the lookups after the one with
-    /// the number `since`, or else the latest. Sites may share an address, so there can be several.
+    /// Returns the names that have led a container with the addresses `own` to a server: those of
+    /// the lookups after the one with the number `since`, or else the latest. Sites may share an
+    /// address, so there can be several.
     #[must_use]
-    pub fn names_of(&self, own: &[IpAddr], server: IpAddr, since: u64) -> Vec<Resolution> {
+    pub fn names_of(&self, own: &[IpAddr], server: IpAddr, since: u64) -> Vec<NameResolution> {
         let state = lock(&self.state);
         let mut found: Vec<_> = own
             .iter()
@@ -163,11 +166,11 @@ impl Lookups {
 
     /// Returns the queries since the last call that no connection shows.
     #[must_use]
-    pub fn take_queries(&self) -> Vec<Queries> {
+    pub fn take_queries(&self) -> Vec<UnreportedQueries> {
         let mut all = Vec::new();
         for (&client, entry) in &mut lock(&self.state).clients {
             let unreported = std::mem::take(&mut entry.unreported).into_iter();
-            all.extend(unreported.map(|((name, fate), count)| Queries {
+            all.extend(unreported.map(|((name, fate), count)| UnreportedQueries {
                 fate,
                 client,
                 name,

@@ -1,11 +1,13 @@
-//! Other DNS servers on this host, which take precedence over a server that has not bound port 53 itself.
+//! Other DNS servers on this host, which take precedence over a server that has not bound port 53
+//! itself.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::server::PORT;
 
-/// Returns whether a socket receives the UDP packets for port 53 of this address. An attempt to bind the port could make
-/// the start of that very server fail, so the kernel's lists are read instead.
+/// Returns whether a socket receives the UDP packets for port 53 of this address. An attempt to
+/// bind the port could make the start of that very server fail, so the kernel's lists are read
+/// instead.
 pub(crate) fn listen_at(ip: Ipv4Addr) -> bool {
     let local_addresses = [
         column(&ip.octets()),

@@ -15,7 +15,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of bytes read from the file.
 const MAX_BYTES: u64 = 64 * 1024;
 
-/// Returns the name servers listed in `text`, in order, without those that `is_own` recognises as this server.
+/// Returns the name servers listed in `text`, in order, without those that `is_own` recognises as
+/// this server.
 pub(crate) fn parse(text: &str, port: u16, is_own: impl Fn(IpAddr) -> bool) -> Vec<SocketAddr> {
     let mut servers = Vec::new();
     for line in text.lines() {
@@ -59,7 +60,8 @@ pub(crate) struct ResolvConf {
 }
 
 impl ResolvConf {
-    /// Takes the servers from the file at `path`, which is read on first use. Without a path there are no servers.
+    /// Takes the servers from the file at `path`, which is read on first use. Without a path there
+    /// are no servers.
     pub(crate) fn new(path: Option<PathBuf>, port: u16) -> Self {
         Self {
             path,
@@ -80,7 +82,8 @@ impl ResolvConf {
         }
     }
 
-    /// Sets the addresses of this server, which must not query itself. 0.0.0.0 stands for all addresses of this host.
+    /// Sets the addresses of this server, which must not query itself. 0.0.0.0 stands for all
+    /// addresses of this host.
     pub(crate) fn set_own_addresses(&mut self, own: Vec<IpAddr>) {
         if own != self.own {
             self.own = own;
@@ -96,8 +99,8 @@ impl ResolvConf {
         }
     }
 
-    /// Returns the current servers in the order of the file, and whether they have changed since the last call. While
-    /// the file cannot be read, the last known servers stay in use.
+    /// Returns the current servers in the order of the file, and whether they have changed since
+    /// the last call. While the file cannot be read, the last known servers stay in use.
     pub(crate) fn servers(&mut self, now: Instant) -> (&[SocketAddr], bool) {
         let is_fresh = self
             .last_check
@@ -134,7 +137,8 @@ impl ResolvConf {
         changed
     }
 
-    /// Returns whether the firewall brings queries for this address to this server, as it does unless another one listens there.
+    /// Returns whether the firewall brings queries for this address to this server, as it does
+    /// unless another one listens there.
     fn is_redirected_here(&self, ip: IpAddr) -> bool {
         self.redirected
             .iter()

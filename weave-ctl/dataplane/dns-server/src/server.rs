@@ -1,6 +1,8 @@
 //! DNS server: configuration, listeners, start and stop (control.md 2.4).
 //!
-//! [`Server`] owns the listeners, one for each address, and stops them when it ends. The rest of the daemon talks to it through a [`Handle`]. The same types also run the servers inside containers, which share the host's zone and counters.
+//! [`DnsServer`] owns the listeners, one for each address, and stops them when it ends. The rest of
+//! the daemon talks to it through a [`DnsServerHandle`]. The same types also run the servers inside
+//! containers, which share the host's zone and counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,52 +15,54 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use weave_sockets::{Claim, DnsPart, Key};
+use weave_sockets::{DnsPart, SocketClaim, SocketKey};
 use weave_types::address::ipv4;
 use weave_types::sockopt;
 
-use super::answer::{Client, LocalDomain, ResponseBuilder, Verdict};
-use super::client_networks::{Arrival, ClientNetworks, HostAddresses, SecondaryClients};
-use super::clients::{Admission, Restricted, Sender};
-use super::counters::{Counters, Counts};
+use super::answer::{LocalDomain, QueryClient, QueryVerdict, ResponseBuilder};
+use super::client_networks::{ClientNetworks, HostAddresses, QueryArrival, SecondaryClients};
+use super::clients::{QueryAdmission, QuerySender, RestrictedClient};
+use super::counters::{QueryCounters, QueryCounts};
 use super::cpu_budget::CpuBudget;
-use super::egress::{Egress, Opening};
+use super::egress::{DnsEgress, EgressOpening};
 use super::held::MAX_HELD;
-use super::host_fallback::Settings;
-use super::lookups::Lookups;
+use super::host_fallback::HostFallbackSettings;
+use super::lookups::RecentLookups;
 use super::quota::Quota;
 use super::shadowing::OutsideNames;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
 use super::{other_servers, tcp, udp};
-use weave_names::containers::Asker;
+use weave_names::containers::DnsClient;
 use weave_names::zone::{SharedZone, Zone};
 use weave_policy::domains::Clients;
 
 /// Port of DNS.
 pub const PORT: u16 = 53;
-/// Preferred port of a server with [`Listen::Redirected`].
+/// Preferred port of a server with [`DnsListenMode::Redirected`].
 pub const REDIRECTED_PORT: u16 = 6753;
 /// Maximum number of queries that wait for upstream servers. Each may take several sockets.
 const MAX_PENDING: usize = 256;
 
-/// Time for which queries in a container wait until Docker has described it: less than resolvers wait for an answer.
+/// Time for which queries in a container wait until Docker has described it: less than resolvers
+/// wait for an answer.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Addresses to listen on, over UDP and TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Listen {
+pub enum DnsListenMode {
     /// This address. The start fails if the address is in use.
     At(SocketAddrV4),
-    /// This port on the addresses passed to [`Handle::set_addresses`], as far as the port is free there. Listening on
-    /// 0.0.0.0 instead would keep other DNS servers from running on this host.
+    /// This port on the addresses passed to [`DnsServerHandle::set_addresses`], as far as the port
+    /// is free there. Listening on 0.0.0.0 instead would keep other DNS servers from running on
+    /// this host.
     Follow(u16),
-    /// This port on the same addresses, to which firewall rules bring the queries for port 53 that no other server
-    /// takes; and on the loopback address, where it is asked directly.
+    /// This port on the same addresses, to which firewall rules bring the queries for port 53 that
+    /// no other server takes; and on the loopback address, where it is asked directly.
     Redirected(u16),
 }
 
-impl Listen {
+impl DnsListenMode {
     /// Returns whether the firewall brings queries for port 53 to the sockets at this address.
     pub(crate) fn redirects_to(self, address: SocketAddrV4) -> bool {
         self == Self::Redirected(address.port()) && !address.ip().is_loopback()
@@ -91,14 +95,16 @@ pub struct Config {
     /// Domain and TTL of the names in this cluster.
     pub local: LocalDomain,
     /// Where the server accepts queries.
-    pub listen: Listen,
+    pub listen: DnsListenMode,
     /// Time that upstream servers have to answer.
     pub fallback_timeout: Duration,
-    /// File with the upstream servers, in the format of resolv.conf(5); `None` for no upstream servers.
+    /// File with the upstream servers, in the format of resolv.conf(5); `None` for no upstream
+    /// servers.
     pub resolv_conf: Option<PathBuf>,
     /// Port of the upstream servers.
     pub upstream_port: u16,
-    /// Whether the queries of containers wait for [`Handle::set_clients`], because an earlier daemon has left rules.
+    /// Whether the queries of containers wait for [`DnsServerHandle::set_clients`], because an
+    /// earlier daemon has left rules.
     pub awaits_policy: bool,
 }
 
@@ -136,21 +142,22 @@ impl StartError {
     }
 }
 
-/// The context of a server inside a container: the host's upstream servers, and the container that asks.
-type Inside = (Arc<Upstream>, watch::Receiver<Asker>);
+/// The context of a server inside a container: the host's upstream servers, and the container that
+/// asks.
+type Inside = (Arc<Upstream>, watch::Receiver<DnsClient>);
 
 /// State shared by the listeners.
-pub(crate) struct Shared {
+pub(crate) struct DnsServerState {
     pub(super) local: LocalDomain,
     pub(super) zone: SharedZone,
     upstream: Arc<Upstream>,
     inside: Option<Inside>,
     started: Instant,
     pub(super) outside: Arc<OutsideNames>,
-    pub(super) egress: Arc<Egress>,
+    pub(super) egress: Arc<DnsEgress>,
     /// Servers that the user has chosen for the sandbox in which this server runs.
     chosen: OnceLock<Arc<Upstream>>,
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Arc<QueryCounters>,
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
     /// Quota of queries that wait for the zone.
@@ -160,15 +167,15 @@ pub(crate) struct Shared {
     /// Buffers shared by all servers inside containers.
     pub(super) responder: Arc<Mutex<Responder>>,
     networks: RwLock<ClientNetworks>,
-    listen: Listen,
+    listen: DnsListenMode,
     listeners: Mutex<Listeners>,
-    observer: OnceLock<Observer>,
+    observer: OnceLock<FallbackObserver>,
 }
 
 /// Receiver of the settings for a fallback.
-struct Observer {
+struct FallbackObserver {
     config: Config,
-    notify: Box<dyn Fn(Settings) + Send + Sync>,
+    notify: Box<dyn Fn(HostFallbackSettings) + Send + Sync>,
 }
 
 /// Listeners of a server.
@@ -183,7 +190,7 @@ struct Listeners {
     closed: bool,
 }
 
-impl Shared {
+impl DnsServerState {
     /// Returns the servers for a query that this one does not answer.
     pub(super) fn upstream(&self, bypasses_docker: bool) -> &Arc<Upstream> {
         match &self.inside {
@@ -197,15 +204,19 @@ impl Shared {
         self.inside.is_some() && Arc::ptr_eq(upstream, &self.upstream)
     }
 
-    /// Returns the servers for a client with egress rules. Docker's server may send its queries through the container's own
-    /// interface, where those rules apply.
-    pub(super) fn upstream_for(&self, client: &Restricted, asker: Asker) -> &Arc<Upstream> {
+    /// Returns the servers for a client with egress rules. Docker's server may send its queries
+    /// through the container's own interface, where those rules apply.
+    pub(super) fn upstream_for(
+        &self,
+        client: &RestrictedClient,
+        querier: DnsClient,
+    ) -> &Arc<Upstream> {
         let Some((of_host, _)) = &self.inside else {
             return &self.upstream;
         };
 
         let zone = self.zone.read();
-        let chosen = zone.containers.nameservers(asker);
+        let chosen = zone.containers.nameservers(querier);
         if chosen.is_empty() {
             return of_host;
         }
@@ -218,58 +229,67 @@ impl Shared {
     }
 
     /// Returns the egress rules for a query.
-    pub(super) fn admit(&self, zone: &Zone, asker: Asker, arrival: &Arrival) -> Admission {
+    pub(super) fn admit(
+        &self,
+        zone: &Zone,
+        querier: DnsClient,
+        arrival: &QueryArrival,
+    ) -> QueryAdmission {
         let clients = self.egress.clients();
 
-        match asker {
-            Asker::Host => Admission::Unrestricted,
-            // The port of a secondary interface may be reported later than that of the weave interface.
-            Asker::Address(address) => {
-                match clients.admit(Sender::At(arrival.source.into(), arrival.time)) {
-                    Admission::Unrestricted if address != arrival.source => {
-                        clients.admit(Sender::At(address, arrival.time))
+        match querier {
+            DnsClient::Host => QueryAdmission::Unrestricted,
+            // The port of a secondary interface may be reported later than that of the weave
+            // interface.
+            DnsClient::Address(address) => {
+                match clients.admit(QuerySender::At(arrival.source.into(), arrival.time)) {
+                    QueryAdmission::Unrestricted if address != arrival.source => {
+                        clients.admit(QuerySender::At(address, arrival.time))
                     }
                     admission => admission,
                 }
             }
-            Asker::Container(_) | Asker::Unknown => {
-                let address = zone.containers.weave_address_of(asker);
-                clients.admit(Sender::Inside(address, self.started))
+            DnsClient::Container(_) | DnsClient::Unknown => {
+                let address = zone.containers.weave_address_of(querier);
+                clients.admit(QuerySender::Inside(address, self.started))
             }
         }
     }
 
-    /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules, and those for Docker's server.
+    /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules, and
+    /// those for Docker's server.
     pub(super) fn answer(
         &self,
         builder: &mut ResponseBuilder<impl rand::Rng>,
         request: &[u8],
         zone: &Zone,
-        client: Client,
-        arrival: &Arrival,
+        client: QueryClient,
+        arrival: &QueryArrival,
         out: &mut Vec<u8>,
-    ) -> Verdict {
+    ) -> QueryVerdict {
         out.clear();
-        match self.admit(zone, client.asker, arrival) {
-            Admission::Unrestricted => {
+        match self.admit(zone, client.querier, arrival) {
+            QueryAdmission::Unrestricted => {
                 match builder.answer(request, zone, &self.outside, client, out) {
-                    Verdict::Forward if self.is_docker(self.upstream(builder.bypasses_docker)) => {
-                        Verdict::Hold
+                    QueryVerdict::Forward
+                        if self.is_docker(self.upstream(builder.bypasses_docker)) =>
+                    {
+                        QueryVerdict::Hold
                     }
                     verdict => verdict,
                 }
             }
-            Admission::Unknown | Admission::Restricted(_) => Verdict::Hold,
-            Admission::Ended => Verdict::Ignore,
+            QueryAdmission::Unknown | QueryAdmission::Restricted(_) => QueryVerdict::Hold,
+            QueryAdmission::Ended => QueryVerdict::Ignore,
         }
     }
 
     /// Returns the sender of a query. Inside a container, that is always the container.
-    pub(super) fn identify(&self, arrival: &Arrival) -> Client {
+    pub(super) fn identify(&self, arrival: &QueryArrival) -> QueryClient {
         let mut client = self.networks().client(arrival);
 
-        if let Some((_, asker)) = &self.inside {
-            client.asker = *asker.borrow();
+        if let Some((_, querier)) = &self.inside {
+            client.querier = *querier.borrow();
         }
 
         client
@@ -295,12 +315,12 @@ impl Shared {
         }
     }
 
-    /// Waits briefly until the container in which this server runs is known. Its first process asks before Docker has
-    /// reported its start.
+    /// Waits briefly until the container in which this server runs is known. Its first process asks
+    /// before Docker has reported its start.
     pub(super) async fn wait_until_identified(&self) {
-        if let Some((_, asker)) = &self.inside {
-            let mut asker = asker.clone();
-            let identified = asker.wait_for(|asker| *asker != Asker::Unknown);
+        if let Some((_, querier)) = &self.inside {
+            let mut querier = querier.clone();
+            let identified = querier.wait_for(|querier| *querier != DnsClient::Unknown);
             let _ = tokio::time::timeout(DESCRIPTION_TIMEOUT, identified).await;
         }
     }
@@ -318,26 +338,27 @@ impl Shared {
 
 /// Handle of the running server for queries about its state. Cheap to clone.
 #[derive(Clone)]
-pub struct Handle(pub(crate) Arc<Shared>);
+pub struct DnsServerHandle(pub(crate) Arc<DnsServerState>);
 
-impl Handle {
-    /// Returns the names in wire format that a container must not get from Docker's server, which knows no projects.
+impl DnsServerHandle {
+    /// Returns the names in wire format that a container must not get from Docker's server, which
+    /// knows no projects.
     #[must_use]
-    pub fn unsafe_with_docker(&self, asker: Asker) -> Vec<Vec<u8>> {
+    pub fn unsafe_with_docker(&self, querier: DnsClient) -> Vec<Vec<u8>> {
         self.0
             .zone
             .read()
-            .unsafe_with_docker(asker, &self.0.local.domain)
+            .unsafe_with_docker(querier, &self.0.local.domain)
     }
 
-    /// Returns the address for the status and for containers. Unless it was given, that is the address of Docker's bridge
-    /// if the server answers there, otherwise 0.0.0.0.
+    /// Returns the address for the status and for containers. Unless it was given, that is the
+    /// address of Docker's bridge if the server answers there, otherwise 0.0.0.0.
     #[must_use]
     pub fn address(&self) -> SocketAddrV4 {
         let port = match self.0.listen {
-            Listen::At(given) => return self.addresses().first().copied().unwrap_or(given),
-            Listen::Follow(port) => port,
-            Listen::Redirected(_) => PORT,
+            DnsListenMode::At(given) => return self.addresses().first().copied().unwrap_or(given),
+            DnsListenMode::Follow(port) => port,
+            DnsListenMode::Redirected(_) => PORT,
         };
 
         let docker = lock(&self.0.listeners).docker;
@@ -348,7 +369,7 @@ impl Handle {
     /// Returns the address for queries of this host.
     #[must_use]
     pub fn lookup_address(&self) -> SocketAddrV4 {
-        let Listen::Redirected(port) = self.0.listen else {
+        let DnsListenMode::Redirected(port) = self.0.listen else {
             return self.address();
         };
 
@@ -372,10 +393,11 @@ impl Handle {
         taken.into_iter().collect()
     }
 
-    /// Returns whether a container's query for port 53 of this address of the host reaches this server, and no other.
+    /// Returns whether a container's query for port 53 of this address of the host reaches this
+    /// server, and no other.
     #[must_use]
     pub fn serves_containers_at(&self, ip: Ipv4Addr) -> bool {
-        if let Listen::At(given) = self.0.listen {
+        if let DnsListenMode::At(given) = self.0.listen {
             return given.port() == PORT && [ip, Ipv4Addr::UNSPECIFIED].contains(given.ip());
         }
 
@@ -402,8 +424,8 @@ impl Handle {
             .any(|address| *address.ip() == ip && self.0.listen.redirects_to(address))
     }
 
-    /// Sets the attached containers with their egress rules. Must precede the opening of a new port, and follow the removal of an
-    /// old one.
+    /// Sets the attached containers with their egress rules. Must precede the opening of a new
+    /// port, and follow the removal of an old one.
     pub fn set_clients(&self, clients: Clients) {
         let before = self.0.egress.clients().sandboxes();
         self.0.egress.set_clients(clients);
@@ -414,13 +436,14 @@ impl Handle {
         }
     }
 
-    /// Sets the receiver of the addresses that such clients are about to get. Only the first call has an effect.
-    pub fn set_opener(&self, opener: mpsc::UnboundedSender<Opening>) {
+    /// Sets the receiver of the addresses that such clients are about to get. Only the first call
+    /// has an effect.
+    pub fn set_opener(&self, opener: mpsc::UnboundedSender<EgressOpening>) {
         self.0.egress.opener.get_or_init(|| opener);
     }
 
-    /// Returns whether this host would ask a server on behalf of the container at `client`, if that had egress rules. Until
-    /// then, Docker's DNS server may ask it from inside the container.
+    /// Returns whether this host would ask a server on behalf of the container at `client`, if that
+    /// had egress rules. Until then, Docker's DNS server may ask it from inside the container.
     #[must_use]
     pub fn would_forward(&self, client: IpAddr, server: SocketAddr) -> bool {
         self.0.upstream.servers().contains(&server)
@@ -429,12 +452,12 @@ impl Handle {
                 .zone
                 .read()
                 .containers
-                .uses_hosts_servers(Asker::Address(client))
+                .uses_hosts_servers(DnsClient::Address(client))
     }
 
     /// Returns the recent lookups of containers.
     #[must_use]
-    pub fn lookups(&self) -> &Lookups {
+    pub fn lookups(&self) -> &RecentLookups {
         &self.0.egress.lookups
     }
 
@@ -471,21 +494,21 @@ impl Handle {
             .collect()
     }
 
-    /// Starts a second server with the same names inside a container in which Docker runs a DNS server of its own.
-    /// All other names are resolved by Docker's server. The second server has no thread and no file descriptors
-    /// except these sockets. Must be called inside a tokio runtime.
+    /// Starts a second server with the same names inside a container in which Docker runs a DNS
+    /// server of its own. All other names are resolved by Docker's server. The second server has no
+    /// thread and no file descriptors except these sockets. Must be called inside a tokio runtime.
     ///
     /// # Errors
     /// Fails if the runtime does not accept the sockets.
     pub fn start_in_container(
         &self,
-        sockets: Sockets,
-        asker: watch::Receiver<Asker>,
-    ) -> io::Result<Server> {
-        let Shared {
+        sockets: DnsSockets,
+        querier: watch::Receiver<DnsClient>,
+    ) -> io::Result<DnsServer> {
+        let DnsServerState {
             local, upstream, ..
         } = &*self.0;
-        let Sockets {
+        let DnsSockets {
             udp,
             tcp,
             address,
@@ -498,15 +521,15 @@ impl Handle {
 
         let names = (local.clone().beside_docker(), self.0.zone.clone());
         let docker = Upstream::new(ServerSource::Docker(udp.clone()), upstream.timeout());
-        let server = Server::new(
+        let server = DnsServer::new(
             names,
-            (docker, Some((upstream.clone(), asker))),
+            (docker, Some((upstream.clone(), querier))),
             (
                 self.0.counters.clone(),
                 self.0.responder.clone(),
                 self.0.egress.clone(),
             ),
-            Listen::At(address),
+            DnsListenMode::At(address),
         );
 
         let listener = Listener::start_in_container(&server.0.0, udp, tcp, address, claims);
@@ -516,7 +539,7 @@ impl Handle {
 
     /// Returns the number of queries since the start, by outcome.
     #[must_use]
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> QueryCounts {
         self.0.counters.counts()
     }
 
@@ -538,9 +561,10 @@ impl Handle {
         }
     }
 
-    /// Sets the addresses of the host and the subnets of its clients. Except with [`Listen::At`], starts and stops listeners
-    /// to match the addresses of Docker's bridge and the weave bridge; without Docker, the loopback address takes the place
-    /// of its bridge. Must be called inside a tokio runtime.
+    /// Sets the addresses of the host and the subnets of its clients. Except with
+    /// [`DnsListenMode::At`], starts and stops listeners to match the addresses of Docker's bridge
+    /// and the weave bridge; without Docker, the loopback address takes the place of its bridge.
+    /// Must be called inside a tokio runtime.
     pub async fn set_addresses(&self, addresses: HostAddresses) {
         let docker = addresses.docker;
         let mut wanted: BTreeSet<Ipv4Addr> = ipv4(&addresses.exposed)
@@ -554,9 +578,9 @@ impl Handle {
         self.0.networks_mut().host = addresses;
 
         let port = match self.0.listen {
-            Listen::At(_) => return self.notify_observer(),
-            Listen::Follow(port) => port,
-            Listen::Redirected(port) => {
+            DnsListenMode::At(_) => return self.notify_observer(),
+            DnsListenMode::Follow(port) => port,
+            DnsListenMode::Redirected(port) => {
                 wanted.insert(Ipv4Addr::LOCALHOST);
                 port
             }
@@ -570,17 +594,22 @@ impl Handle {
         self.notify_observer();
     }
 
-    /// Has `notify` called with the settings for a fallback after each [`Handle::set_addresses`]. `config` is the one with
-    /// which the server was started. Only the first call has an effect.
-    pub fn observe(&self, config: Config, notify: impl Fn(Settings) + Send + Sync + 'static) {
-        self.0.observer.get_or_init(|| Observer {
+    /// Has `notify` called with the settings for a fallback after each
+    /// [`DnsServerHandle::set_addresses`]. `config` is the one with which the server was started.
+    /// Only the first call has an effect.
+    pub fn observe(
+        &self,
+        config: Config,
+        notify: impl Fn(HostFallbackSettings) + Send + Sync + 'static,
+    ) {
+        self.0.observer.get_or_init(|| FallbackObserver {
             config,
             notify: Box::new(notify),
         });
     }
 
     fn notify_observer(&self) {
-        let Some(Observer { config, notify }) = self.0.observer.get() else {
+        let Some(FallbackObserver { config, notify }) = self.0.observer.get() else {
             return;
         };
         let addresses = self.addresses();
@@ -598,7 +627,7 @@ impl Handle {
 
         let networks = self.0.networks().clone();
         let resolv_conf = config.resolv_conf.as_ref();
-        notify(Settings {
+        notify(HostFallbackSettings {
             domain: config.local.domain.clone(),
             listen: config.listen,
             addresses,
@@ -612,8 +641,9 @@ impl Handle {
     }
 }
 
-impl Shared {
-    /// Has the kernel record when each datagram arrives, if that matters. It then does so for all packets of the host.
+impl DnsServerState {
+    /// Has the kernel record when each datagram arrives, if that matters. It then does so for all
+    /// packets of the host.
     fn record_arrival_times(&self, listeners: &Listeners) {
         if !self.egress.clients().needs_arrival_times() {
             return;
@@ -648,7 +678,8 @@ impl Shared {
         others.map(|(_, listener)| listener).collect()
     }
 
-    /// Starts listeners on the addresses that have none yet. Failures are retried at the next change of addresses.
+    /// Starts listeners on the addresses that have none yet. Failures are retried at the next
+    /// change of addresses.
     fn start_listeners(self: &Arc<Self>, wanted: BTreeSet<Ipv4Addr>, port: u16) {
         let mut listeners = lock(&self.listeners);
         if listeners.closed {
@@ -663,7 +694,8 @@ impl Shared {
             let address = SocketAddrV4::new(ip, port);
             let mut started = Listener::start(self, address);
             if started.is_err() && self.listen.redirects_to(address) {
-                // A local user can still occupy that port at a new address, which must not leave containers without names.
+                // A local user can still occupy that port at a new address, which must not leave
+                // containers without names.
                 started = Listener::start(self, SocketAddrV4::new(ip, PORT));
             }
 
@@ -686,21 +718,22 @@ impl Shared {
 }
 
 /// UDP and TCP sockets on the same port, in the network namespace of the thread that created them.
-pub struct Sockets {
+pub struct DnsSockets {
     udp: UdpSocket,
     tcp: StdListener,
     address: SocketAddrV4,
-    claims: [Claim; 2],
+    claims: [SocketClaim; 2],
 }
 
-impl Sockets {
-    /// Opens the sockets of the server inside a container, or takes those of the previous daemon. The calling thread
-    /// must be in the container's network namespace, whose inode number is `netns`.
+impl DnsSockets {
+    /// Opens the sockets of the server inside a container, or takes those of the previous daemon.
+    /// The calling thread must be in the container's network namespace, whose inode number is
+    /// `netns`.
     ///
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn in_container(netns: u64) -> Result<Self, StartError> {
-        let key = |part| Key::Container(netns, part);
+        let key = |part| SocketKey::Container(netns, part);
         Self::open(
             SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0),
             key(DnsPart::Tcp),
@@ -709,11 +742,19 @@ impl Sockets {
     }
 
     fn on_host(listen: SocketAddrV4) -> Result<Self, StartError> {
-        Self::open(listen, Key::Tcp(listen.into()), Key::Udp(listen.into(), 0))
+        Self::open(
+            listen,
+            SocketKey::Tcp(listen.into()),
+            SocketKey::Udp(listen.into(), 0),
+        )
     }
 
     /// Opens both sockets. Port 0 selects any free port.
-    fn open(listen: SocketAddrV4, tcp_key: Key, udp_key: Key) -> Result<Self, StartError> {
+    fn open(
+        listen: SocketAddrV4,
+        tcp_key: SocketKey,
+        udp_key: SocketKey,
+    ) -> Result<Self, StartError> {
         let (tcp, tcp_claim) = weave_sockets::open(tcp_key, || tcp::bind(listen))
             .map_err(StartError::of("TCP", listen))?;
         let port = tcp
@@ -744,12 +785,12 @@ impl Sockets {
 struct Listener {
     address: SocketAddrV4,
     /// Thread that answers over UDP; `None` inside containers, where a task does.
-    thread: Option<Thread>,
+    thread: Option<UdpThread>,
     tasks: Vec<JoinHandle<()>>,
-    _claims: [Claim; 2],
+    _claims: [SocketClaim; 2],
 }
 
-struct Thread {
+struct UdpThread {
     socket: Arc<UdpSocket>,
     /// Closing this pipe stops the thread.
     stop: io::PipeWriter,
@@ -757,13 +798,13 @@ struct Thread {
 }
 
 impl Listener {
-    fn start(shared: &Arc<Shared>, listen: SocketAddrV4) -> Result<Self, StartError> {
-        let Sockets {
+    fn start(shared: &Arc<DnsServerState>, listen: SocketAddrV4) -> Result<Self, StartError> {
+        let DnsSockets {
             udp,
             tcp,
             address,
             claims,
-        } = Sockets::on_host(listen)?;
+        } = DnsSockets::on_host(listen)?;
         if shared.listen.redirects_to(address) {
             // The firewall rules know the sockets by this option.
             sockopt::set(&udp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1)
@@ -790,7 +831,7 @@ impl Listener {
                 tokio::spawn(udp::forward(shared.clone(), udp.clone(), waiting)),
                 tokio::spawn(tcp::serve(shared.clone(), tcp)),
             ],
-            thread: Some(Thread {
+            thread: Some(UdpThread {
                 socket: udp,
                 stop,
                 handle,
@@ -800,11 +841,11 @@ impl Listener {
     }
 
     fn start_in_container(
-        shared: &Arc<Shared>,
+        shared: &Arc<DnsServerState>,
         udp: Arc<tokio::net::UdpSocket>,
         tcp: TcpListener,
         address: SocketAddrV4,
-        claims: [Claim; 2],
+        claims: [SocketClaim; 2],
     ) -> Self {
         let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let answers = udp::serve_task(shared.clone(), udp.clone(), jobs);
@@ -845,19 +886,19 @@ impl Drop for Listener {
     }
 }
 
-/// Running DNS server; [`Server::stop`] ends it.
-pub struct Server(Handle);
+/// Running DNS server; [`DnsServer::stop`] ends it.
+pub struct DnsServer(DnsServerHandle);
 
-impl Server {
+impl DnsServer {
     /// Starts the server. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// Fails if the address of [`Listen::At`] is not available.
+    /// Fails if the address of [`DnsListenMode::At`] is not available.
     pub fn start(config: Config, zone: SharedZone) -> Result<Self, StartError> {
         let source = ServerSource::File(config.resolv_conf, config.upstream_port);
         let upstream = Upstream::new(source, config.fallback_timeout);
         let responder = Responder::new(config.local.clone().beside_docker());
-        let egress = Egress::new(
+        let egress = DnsEgress::new(
             crate::wire::text(&config.local.domain),
             config.awaits_policy,
         );
@@ -874,7 +915,7 @@ impl Server {
             config.listen,
         );
 
-        if let Listen::At(address) = config.listen {
+        if let DnsListenMode::At(address) = config.listen {
             let shared = &server.0.0;
             shared.add_single(Listener::start(shared, address)?);
         }
@@ -885,12 +926,12 @@ impl Server {
     fn new(
         (local, zone): (LocalDomain, SharedZone),
         (upstream, inside): (Upstream, Option<Inside>),
-        (counters, responder, egress): (Arc<Counters>, Arc<Mutex<Responder>>, Arc<Egress>),
-        listen: Listen,
+        (counters, responder, egress): (Arc<QueryCounters>, Arc<Mutex<Responder>>, Arc<DnsEgress>),
+        listen: DnsListenMode,
     ) -> Self {
         let upstream = Arc::new(upstream);
         let of_host = inside.as_ref().map_or(&upstream, |(of_host, _)| of_host);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(DnsServerState {
             local,
             zone,
             outside: Arc::new(OutsideNames::new(Arc::clone(of_host))),
@@ -905,19 +946,19 @@ impl Server {
             held: Quota::new(MAX_HELD),
             responder,
             networks: RwLock::new(ClientNetworks {
-                is_open: matches!(listen, Listen::At(_)),
+                is_open: matches!(listen, DnsListenMode::At(_)),
                 ..ClientNetworks::default()
             }),
             listen,
             listeners: Mutex::default(),
             observer: OnceLock::new(),
         });
-        Self(Handle(shared))
+        Self(DnsServerHandle(shared))
     }
 
     /// Returns a handle for queries about the server's state.
     #[must_use]
-    pub fn handle(&self) -> Handle {
+    pub fn handle(&self) -> DnsServerHandle {
         self.0.clone()
     }
 
@@ -935,7 +976,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for DnsServer {
     fn drop(&mut self) {
         self.close();
     }

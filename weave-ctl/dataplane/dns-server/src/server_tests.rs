@@ -16,10 +16,10 @@ use weave_types::name::PeerName;
 
 use super::answer::LocalDomain;
 use super::client_networks::HostAddresses;
-use super::counters::Counts;
-use super::server::{Config, Listen, Server};
-use weave_names::entry::{NameScope, Tags};
-use weave_names::zone::{Answer, SharedZone};
+use super::counters::QueryCounts;
+use super::server::{Config, DnsListenMode, DnsServer};
+use weave_names::entry::{EntryTags, NameScope};
+use weave_names::zone::{SharedZone, ZoneAnswer};
 
 /// Limit for every wait, far above the normal duration.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,15 +32,15 @@ fn query(name: &str, id: u16) -> Message {
     message
 }
 
-fn answer_with(addr: [u8; 4]) -> Answer {
-    Answer {
+fn answer_with(addr: [u8; 4]) -> ZoneAnswer {
+    ZoneAnswer {
         addr: Some(addr.into()),
         ipv6: None,
         origin: PeerName::from_u64(1).unwrap(),
         scope: NameScope::Plain,
         local: true,
         reachable: true,
-        tags: Tags::default(),
+        tags: EntryTags::default(),
     }
 }
 
@@ -56,7 +56,7 @@ fn zone() -> SharedZone {
 fn config(listen: SocketAddrV4) -> Config {
     Config {
         local: LocalDomain::new("weave.local.", 1).unwrap(),
-        listen: Listen::At(listen),
+        listen: DnsListenMode::At(listen),
         fallback_timeout: TIMEOUT,
         resolv_conf: None,
         upstream_port: 53,
@@ -65,9 +65,9 @@ fn config(listen: SocketAddrV4) -> Config {
 }
 
 /// Starts a server on a port that is free for both transports.
-fn start(config: &Config) -> Server {
+fn start(config: &Config) -> DnsServer {
     for _ in 0..100 {
-        match Server::start(config.clone(), zone()) {
+        match DnsServer::start(config.clone(), zone()) {
             Ok(server) => return server,
             Err(error) if error.to_string().contains("(os error 98)") => {}
             Err(error) => panic!("{error}"),
@@ -134,7 +134,8 @@ fn all_addresses(message: &Message) -> BTreeSet<Ipv4Addr> {
         .collect()
 }
 
-/// Upstream server that answers each query with the messages returned by `reply`. Stops when dropped.
+/// Upstream server that answers each query with the messages returned by `reply`. Stops when
+/// dropped.
 struct UpstreamServer {
     address: SocketAddrV4,
     udp: UdpSocket,
@@ -250,7 +251,7 @@ fn write_resolv_conf(path: &Path, others: &[&UpstreamServer]) {
 }
 
 /// Starts a server with these upstream servers, which share one port.
-fn start_with(others: &[&UpstreamServer], timeout: Duration) -> (Server, tempfile::TempDir) {
+fn start_with(others: &[&UpstreamServer], timeout: Duration) -> (DnsServer, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("resolv.conf");
     write_resolv_conf(&path, others);
@@ -302,10 +303,10 @@ async fn answers_over_both_transports() {
         "no upstream"
     );
     let counts = server.handle().counts();
-    let expected = Counts {
+    let expected = QueryCounts {
         local: 5,
         failed: 1,
-        ..Counts::default()
+        ..QueryCounts::default()
     };
     assert_eq!(counts, expected);
     server.stop().await;
@@ -316,7 +317,7 @@ async fn port_is_free_only_after_stop() {
     let server = start(&config(ANY));
     let to = server.handle().address();
 
-    let error = Server::start(config(to), zone())
+    let error = DnsServer::start(config(to), zone())
         .err()
         .expect("in use")
         .to_string();
@@ -334,7 +335,7 @@ async fn port_is_free_only_after_stop() {
     read_frame(&mut stream).unwrap();
 
     server.stop().await;
-    let again = Server::start(config(to), zone()).expect("free");
+    let again = DnsServer::start(config(to), zone()).expect("free");
     assert!(address(&resolve(to, &query("seven.weave.local.", 1))).is_some());
     again.stop().await;
 }
@@ -355,7 +356,7 @@ async fn responses_leave_from_the_queried_address() {
 }
 
 /// Returns the addresses on which a server listens, apart from 127.0.0.1.
-fn listening(server: &Server) -> Vec<Ipv4Addr> {
+fn listening(server: &DnsServer) -> Vec<Ipv4Addr> {
     let all = server.handle().addresses().into_iter().map(|a| *a.ip());
     all.filter(|ip| *ip != Ipv4Addr::LOCALHOST).collect()
 }
@@ -370,10 +371,10 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     let port = holder.local_addr().unwrap().port();
 
     let config = Config {
-        listen: Listen::Follow(port),
+        listen: DnsListenMode::Follow(port),
         ..config(ANY)
     };
-    let server = Server::start(config, zone()).unwrap();
+    let server = DnsServer::start(config, zone()).unwrap();
     assert_eq!(
         server.handle().address(),
         SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port)
@@ -801,7 +802,8 @@ async fn one_client_cannot_exhaust_the_server() {
     let refused = receive(&greedy);
     assert_eq!(refused.metadata.response_code, ResponseCode::ServFail);
 
-    // The kernel drops all queries while the flood fills the server's socket. An answer shows that the flood was read.
+    // The kernel drops all queries while the flood fills the server's socket. An answer shows that
+    // the flood was read.
     let probe = client(to);
     let local = query("seven.weave.local.", 1).to_vec().unwrap();
     probe.set_read_timeout(Some(TIMEOUT / 600)).unwrap();

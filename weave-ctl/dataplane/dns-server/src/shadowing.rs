@@ -1,7 +1,9 @@
-//! Keeps the names of members from hiding names outside the local domain; see [`weave_names::search`].
+//! Keeps the names of members from hiding names outside the local domain; see
+//! [`weave_names::search`].
 //!
-//! Only upstream servers know whether the outside name exists. The first query waits for them. Later ones get the remembered
-//! result, which is renewed in the background, and which outlasts an outage of those servers.
+//! Only upstream servers know whether the outside name exists. The first query waits for them.
+//! Later ones get the remembered result, which is renewed in the background, and which outlasts an
+//! outage of those servers.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -11,14 +13,14 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-use weave_names::containers::Asker;
-use weave_names::resolve::Wanted;
+use weave_names::containers::DnsClient;
+use weave_names::resolve::WantedName;
 use weave_names::search::{OutsideName, SearchList};
-use weave_names::zone::{self, Answer, Zone};
+use weave_names::zone::{self, Zone, ZoneAnswer};
 use weave_policy::domains::NameRules;
 
 use crate::upstream::{Upstream, lock};
-use crate::wire::{self, Response, Transport, rcode};
+use crate::wire::{self, DnsResponse, Transport, rcode};
 
 /// Age at which a result is renewed.
 const LIFETIME: Duration = Duration::from_secs(30);
@@ -26,18 +28,19 @@ const LIFETIME: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of results of one server.
 const MAX_NAMES: usize = 16_384;
-/// Maximum number of names that one server checks at the same time. Each query may need one for each search domain.
+/// Maximum number of names that one server checks at the same time. Each query may need one for
+/// each search domain.
 const MAX_CHECKS: usize = 32;
 
 /// Result for one outside name.
-struct Known {
+struct OutsideNameCheck {
     exists: bool,
     checked: Instant,
     /// Whether a server has answered. If not, `exists` is a guess.
     is_confirmed: bool,
 }
 
-impl Known {
+impl OutsideNameCheck {
     fn is_due(&self) -> bool {
         let lifetime = if self.is_confirmed { LIFETIME } else { TIMEOUT };
 
@@ -47,7 +50,7 @@ impl Known {
 
 /// Outside names that compete with the answers to one query.
 #[derive(Default)]
-pub(crate) struct Rivals {
+pub(crate) struct OutsideRivals {
     /// Whether any is known to exist.
     pub(crate) exists: bool,
     /// Those that need [`OutsideNames::check`].
@@ -58,7 +61,7 @@ pub(crate) struct Rivals {
 pub(crate) struct OutsideNames {
     /// Source of this host's search list; `None` if nothing is checked.
     host: Option<Arc<Upstream>>,
-    known: Mutex<HashMap<OutsideName, Known>>,
+    known: Mutex<HashMap<OutsideName, OutsideNameCheck>>,
     checks: Semaphore,
 }
 
@@ -80,23 +83,24 @@ impl OutsideNames {
         }
     }
 
-    /// Returns what is known about the outside names that some of these answers have no right to hide.
+    /// Returns what is known about the outside names that some of these answers have no right to
+    /// hide.
     pub(crate) fn rivals(
         &self,
         zone: &Zone,
-        wanted: Wanted<'_>,
-        asker: Asker,
+        wanted: WantedName<'_>,
+        querier: DnsClient,
         rules: Option<&NameRules>,
-        answers: &[Answer],
-    ) -> Rivals {
+        answers: &[ZoneAnswer],
+    ) -> OutsideRivals {
         if self.host.is_none()
             || zone.members.is_none()
             || answers.iter().all(|answer| answer.local)
         {
-            return Rivals::default();
+            return OutsideRivals::default();
         }
 
-        let mut names = self.hidden_names(zone, wanted, asker, answers);
+        let mut names = self.hidden_names(zone, wanted, querier, answers);
 
         // A name that the client may not look up can't be meant, and must not leave the host.
         if let Some(rules) = rules {
@@ -110,43 +114,44 @@ impl OutsideNames {
             .iter()
             .filter_map(|name| known.get(name))
             .any(|result| result.exists);
-        names.retain(|name| known.get(name).is_none_or(Known::is_due));
+        names.retain(|name| known.get(name).is_none_or(OutsideNameCheck::is_due));
 
-        Rivals {
+        OutsideRivals {
             exists,
             unchecked: names,
         }
     }
 
-    /// Returns the outside names that the asker would get without the answers that have no grant.
+    /// Returns the outside names that the querier would get without the answers that have no grant.
     fn hidden_names(
         &self,
         zone: &Zone,
-        wanted: Wanted<'_>,
-        asker: Asker,
-        answers: &[Answer],
+        wanted: WantedName<'_>,
+        querier: DnsClient,
+        answers: &[ZoneAnswer],
     ) -> Vec<OutsideName> {
         let head = wire::text(wanted.head);
-        let scope = zone.scope_of(asker);
+        let scope = zone.scope_of(querier);
 
-        let ungranted: Vec<&Answer> = answers
+        let ungranted: Vec<&ZoneAnswer> = answers
             .iter()
             .filter(|answer| !zone.may_hide(answer, &head, scope))
             .collect();
-        if ungranted.is_empty() || !zone.has_exit(asker) || ends_in_compose_network(&head) {
+        if ungranted.is_empty() || !zone.has_exit(querier) || ends_in_compose_network(&head) {
             return Vec::new();
         }
 
-        // Containers that ask at the host's address get the local domain from their host name, or from `attach`.
+        // Containers that ask at the host's address get the local domain from their host name, or
+        // from `attach`.
         let domain = wire::text(wanted.domain);
-        let search = self.search_list(zone, asker);
-        let searches_domain =
-            search.domains.contains(&domain) || (asker != Asker::Host && !wanted.beside_docker);
-        if (wanted.is_inside || asker == Asker::Host) && !searches_domain {
+        let search = self.search_list(zone, querier);
+        let searches_domain = search.domains.contains(&domain)
+            || (querier != DnsClient::Host && !wanted.beside_docker);
+        if (wanted.is_inside || querier == DnsClient::Host) && !searches_domain {
             return Vec::new();
         }
 
-        let foreign: Vec<&Answer> = ungranted
+        let foreign: Vec<&ZoneAnswer> = ungranted
             .into_iter()
             .filter(|answer| Some(&answer.scope) != scope)
             .collect();
@@ -156,13 +161,16 @@ impl OutsideNames {
             names.extend(search.tried_last(&head));
         }
 
-        // A single label is rarely an outside name, so it is sent upstream only for another project's container.
+        // A single label is rarely an outside name, so it is sent upstream only for another
+        // project's container.
         let is_on_shared_network = foreign.iter().any(|answer| answer.tags.network.is_some());
         if wanted.is_outside() || (is_on_shared_network && !head.contains('.')) {
             names.push(OutsideName::as_written(&head));
         }
 
-        // Decide what to assume if no upstream server answers. A project keeps its own names, but a dotted name from another project's scoped host, the least trusted kind, is presumed to hide an outside name.
+        // Decide what to assume if no upstream server answers. A project keeps its own names, but a
+        // dotted name from another project's scoped host, the least trusted kind, is presumed to
+        // hide an outside name.
         let is_from_scoped_host = foreign
             .iter()
             .any(|answer| zone.is_from_scoped_host(answer));
@@ -183,9 +191,10 @@ impl OutsideNames {
             .map(|server| server.ip())
     }
 
-    /// Returns the search list of an asker. Runtimes copy the host's domains, so they stand in for unknown ones.
-    pub(crate) fn search_list(&self, zone: &Zone, asker: Asker) -> SearchList {
-        if let Some(known) = zone.containers.search_list(asker) {
+    /// Returns the search list of a querier. Runtimes copy the host's domains, so they stand in for
+    /// unknown ones.
+    pub(crate) fn search_list(&self, zone: &Zone, querier: DnsClient) -> SearchList {
+        if let Some(known) = zone.containers.search_list(querier) {
             return known.clone();
         }
 
@@ -194,7 +203,7 @@ impl OutsideNames {
             .as_deref()
             .map(Upstream::search_list)
             .unwrap_or_default();
-        if asker != Asker::Host {
+        if querier != DnsClient::Host {
             search.ndots = None;
         }
         search
@@ -245,7 +254,7 @@ impl OutsideNames {
         if earlier.is_none() && known.len() >= MAX_NAMES {
             known.clear();
         }
-        let result = Known {
+        let result = OutsideNameCheck {
             exists,
             checked: Instant::now(),
             is_confirmed: found.is_some(),
@@ -254,14 +263,15 @@ impl OutsideNames {
     }
 }
 
-/// Returns whether a name has the form `SERVICE.PROJECT_NETWORK`. No outside domain has an underscore.
+/// Returns whether a name has the form `SERVICE.PROJECT_NETWORK`. No outside domain has an
+/// underscore.
 fn ends_in_compose_network(name: &str) -> bool {
     name.rsplit_once('.')
         .is_some_and(|(_, label)| label.contains('_'))
 }
 
-/// Returns whether a name has addresses of its own; `None` if no server says. A wildcard in a search domain does not count,
-/// because it would take all names from the cluster.
+/// Returns whether a name has addresses of its own; `None` if no server says. A wildcard in a
+/// search domain does not count, because it would take all names from the cluster.
 async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
     if name.is_reserved() {
         return Some(true);
@@ -286,9 +296,10 @@ pub(crate) async fn addresses(name: &str, upstream: &Upstream) -> Option<BTreeSe
     let name = zone::wire(name)?;
     for kind in [wire::A, wire::AAAA] {
         let query = wire::query(&name, kind, Some(wire::COMMON_UDP_SIZE));
-        let mut response = Response::read(&upstream.query_servers(&query, Transport::Udp).await?)?;
+        let mut response =
+            DnsResponse::read(&upstream.query_servers(&query, Transport::Udp).await?)?;
         if response.flags & wire::TC != 0 {
-            response = Response::read(&upstream.query_servers(&query, Transport::Tcp).await?)?;
+            response = DnsResponse::read(&upstream.query_servers(&query, Transport::Tcp).await?)?;
         }
 
         match response.flags & wire::RCODE {

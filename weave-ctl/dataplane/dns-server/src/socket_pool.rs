@@ -13,8 +13,9 @@ use super::client_networks::BridgeAddresses;
 use super::upstream::{IN_CONTAINER_ADDRESS, lock};
 use weave_linux::Netns;
 
-/// Time for which a socket may be reused. Reuse pays, because creating a socket costs more than the rest of a query.
-/// The time is short and a socket serves one query at a time, so the port stays unpredictable.
+/// Time for which a socket may be reused. Reuse pays, because creating a socket costs more than the
+/// rest of a query. The time is short and a socket serves one query at a time, so the port stays
+/// unpredictable.
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of idle sockets.
 const MAX_IDLE: usize = 64;
@@ -37,7 +38,8 @@ pub(crate) struct SocketPool {
     pub(crate) unchecked_bridges: Mutex<BridgeAddresses>,
 }
 
-/// Opens a non-blocking socket in the container that `other` is in, at the address whose queries aren't redirected.
+/// Opens a non-blocking socket in the container that `other` is in, at the address whose queries
+/// aren't redirected.
 pub(crate) async fn open_beside(other: &(impl AsRawFd + Sync), kind: Type) -> io::Result<Socket> {
     let container = Netns::of_socket(other).map_err(io::Error::other)?;
     let opened = container
@@ -59,7 +61,8 @@ impl SocketPool {
         }
     }
 
-    /// Creates an unconnected socket for a query to `server`, in the container's network namespace if the pool has one.
+    /// Creates an unconnected socket for a query to `server`, in the container's network namespace
+    /// if the pool has one.
     ///
     /// # Errors
     /// If the namespace cannot be entered, or the kernel refuses the socket.
@@ -72,8 +75,8 @@ impl SocketPool {
         Ok(socket)
     }
 
-    /// Returns an idle or new socket for a query to `server`. The socket may still receive responses to earlier
-    /// queries.
+    /// Returns an idle or new socket for a query to `server`. The socket may still receive
+    /// responses to earlier queries.
     pub(crate) async fn get(&self, server: SocketAddr) -> io::Result<PooledSocket> {
         if let Some(found) = self.take(server) {
             return Ok(found);
@@ -91,12 +94,13 @@ impl SocketPool {
         })
     }
 
-    /// Makes a connected socket ignore the bridges of containers, except the one that leads to its server. A forged response
-    /// would reach all other containers through the cache.
+    /// Makes a connected socket ignore the bridges of containers, except the one that leads to its
+    /// server. A forged response would reach all other containers through the cache.
     fn shield(&self, socket: &UdpSocket, server: SocketAddr) -> io::Result<()> {
         let source = socket.local_addr()?.ip();
 
-        // An address of this host may be the published port of a container. The kernel drops packets that forge it.
+        // An address of this host may be the published port of a container. The kernel drops
+        // packets that forge it.
         if source == server.ip() || source.is_loopback() {
             return Ok(());
         }
@@ -126,7 +130,8 @@ impl SocketPool {
     }
 }
 
-/// Returns a socket filter that drops what arrives on these interfaces (socket(7), `SO_ATTACH_FILTER`).
+/// Returns a socket filter that drops what arrives on these interfaces (socket(7),
+/// `SO_ATTACH_FILTER`).
 fn ignore_interfaces(indices: impl Iterator<Item = u32>) -> Vec<SockFilter> {
     /// A filter has room for 4,096 instructions.
     const MAX_INTERFACES: usize = 2000;

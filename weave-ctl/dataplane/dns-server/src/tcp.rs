@@ -16,21 +16,22 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
-use weave_names::containers::Asker;
+use weave_names::containers::DnsClient;
 use weave_types::sockopt;
 
-use super::answer::{ResponseBuilder, Verdict, put_servfail};
+use super::answer::{QueryVerdict, ResponseBuilder, put_servfail};
 use super::batch::MAX_QUERY;
 use super::cache::{put_answer, put_key};
-use super::client_networks::Arrival;
-use super::held::{self, Request};
+use super::client_networks::QueryArrival;
+use super::held::{self, DnsRequest};
 use super::quota::Quota;
-use super::server::Shared;
+use super::server::DnsServerState;
 use super::udp::forward_one;
 use super::upstream::Upstream;
 use crate::wire::Transport;
 
-/// Maximum number of connections, of which one client gets at most half. Further connections are closed at once.
+/// Maximum number of connections, of which one client gets at most half. Further connections are
+/// closed at once.
 const MAX_CONNECTIONS: usize = 256;
 /// The same inside a container. Each container has a server of its own.
 const MAX_CONNECTIONS_IN_CONTAINER: usize = 64;
@@ -38,7 +39,8 @@ const MAX_CONNECTIONS_IN_CONTAINER: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a client has to accept a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of queries per connection that wait for upstream servers. Reading continues when one is answered.
+/// Maximum number of queries per connection that wait for upstream servers. Reading continues when
+/// one is answered.
 const MAX_PENDING: usize = 16;
 /// Pause after a failed `accept`, for example because no file descriptors are left.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -55,7 +57,7 @@ pub(crate) fn bind(listen: SocketAddrV4) -> io::Result<StdListener> {
 }
 
 /// Accepts connections. Aborting this task closes all of them.
-pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
+pub(crate) async fn serve(shared: Arc<DnsServerState>, listener: TcpListener) {
     let quota = Quota::new(if shared.is_in_container() {
         MAX_CONNECTIONS_IN_CONTAINER
     } else {
@@ -74,7 +76,8 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
                 };
                 let shared = shared.clone();
                 connections.spawn(async move {
-                    // Errors of one connection concern only its client, which sees the connection close.
+                    // Errors of one connection concern only its client, which sees the connection
+                    // close.
                     let _ = shared
                         .charge(serve_connection(&shared, stream, *from.ip()))
                         .await;
@@ -91,7 +94,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
 }
 
 async fn serve_connection(
-    shared: &Shared,
+    shared: &DnsServerState,
     mut stream: TcpStream,
     from: Ipv4Addr,
 ) -> io::Result<()> {
@@ -127,22 +130,22 @@ async fn serve_connection(
             );
             shared.counters.count(verdict);
 
-            let request = Request {
+            let request = DnsRequest {
                 message: request,
                 arrival,
             };
             match verdict {
-                Verdict::Forward => {
+                QueryVerdict::Forward => {
                     let upstream = shared.upstream(builder.bypasses_docker);
                     waiting.push(Either::Left(resolve_upstream(
                         shared,
                         upstream,
-                        client.asker,
+                        client.querier,
                         request,
                     )));
                 }
-                Verdict::Hold => waiting.push(Either::Right(held::answer(shared, request))),
-                Verdict::Ignore => return Ok(()),
+                QueryVerdict::Hold => waiting.push(Either::Right(held::answer(shared, request))),
+                QueryVerdict::Ignore => return Ok(()),
                 _ => ready.push_back(out),
             }
         }
@@ -168,13 +171,13 @@ async fn serve_connection(
 }
 
 /// Describes a connection on which nothing has been sent yet.
-pub(crate) fn arrival_of(stream: &TcpStream, source: Ipv4Addr) -> io::Result<Arrival> {
+pub(crate) fn arrival_of(stream: &TcpStream, source: Ipv4Addr) -> io::Result<QueryArrival> {
     let destination = match stream.local_addr()?.ip() {
         IpAddr::V4(address) => Some(address),
         IpAddr::V6(_) => None,
     };
 
-    Ok(Arrival {
+    Ok(QueryArrival {
         source,
         destination,
         interface: None,
@@ -183,7 +186,8 @@ pub(crate) fn arrival_of(stream: &TcpStream, source: Ipv4Addr) -> io::Result<Arr
     })
 }
 
-/// Returns when a connection was established, which may be long before it was accepted. Nothing must have been sent on it.
+/// Returns when a connection was established, which may be long before it was accepted. Nothing
+/// must have been sent on it.
 fn established_at(stream: &TcpStream) -> io::Result<std::time::Instant> {
     /// Longest tick of the kernel's clock, by which the age may be too small.
     const TICK: Duration = Duration::from_millis(10);
@@ -197,14 +201,14 @@ fn established_at(stream: &TcpStream) -> io::Result<std::time::Instant> {
 
 /// Returns the response of the cache or of an upstream server.
 pub(crate) async fn resolve_upstream(
-    shared: &Shared,
+    shared: &DnsServerState,
     upstream: &Arc<Upstream>,
-    asker: Asker,
-    request: Request,
+    querier: DnsClient,
+    request: DnsRequest,
 ) -> Vec<u8> {
-    let Request {
+    let DnsRequest {
         message: request,
-        arrival: Arrival {
+        arrival: QueryArrival {
             source, transport, ..
         },
     } = request;
@@ -218,7 +222,7 @@ pub(crate) async fn resolve_upstream(
     match upstream.cached(&key) {
         Some((answer, age)) => {
             put_answer(&answer, &request, age, &mut out);
-            shared.counters.count(Verdict::Cached);
+            shared.counters.count(QueryVerdict::Cached);
         }
         None => match shared.pending.acquire(source) {
             Some(slot) => {
@@ -234,20 +238,20 @@ pub(crate) async fn resolve_upstream(
             }
             None => {
                 put_servfail(&request, &mut out);
-                shared.counters.count(Verdict::Refused);
+                shared.counters.count(QueryVerdict::Refused);
             }
         },
     }
 
-    let client = shared.zone.read().containers.weave_address_of(asker);
+    let client = shared.zone.read().containers.weave_address_of(querier);
     shared.egress.record(client, &request, &out);
     out
 }
 
 /// Removes the next complete query from the bytes read so far; `None` if more bytes are needed.
 ///
-/// Fails for a query of more than [`MAX_QUERY`] bytes. Each container has its own connections, and could otherwise fill the
-/// daemon's memory with queries that wait.
+/// Fails for a query of more than [`MAX_QUERY`] bytes. Each container has its own connections, and
+/// could otherwise fill the daemon's memory with queries that wait.
 fn take_frame(read: &mut Vec<u8>) -> io::Result<Option<Vec<u8>>> {
     let Some((prefix, rest)) = read.split_first_chunk() else {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! DNS over UDP: a thread answers local and cached names at once and hands other queries to tasks that ask upstream
-//! servers.
+//! DNS over UDP: a thread answers local and cached names at once and hands other queries to tasks
+//! that ask upstream servers.
 
 use std::io::{self, PipeReader};
 use std::net::{IpAddr, SocketAddrV4, UdpSocket};
@@ -16,33 +16,33 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use weave_types::sockopt;
 
-use super::answer::{LocalDomain, ResponseBuilder, Verdict, put_servfail};
-use super::batch::{Batch, Endpoints, MAX_BATCH, send};
+use super::answer::{LocalDomain, QueryVerdict, ResponseBuilder, put_servfail};
+use super::batch::{DatagramBatch, DatagramEndpoints, MAX_BATCH, send};
 use super::cache::{put_answer, put_key};
-use super::held::{self, Request};
-use super::quota::Slot;
-use super::server::Shared;
+use super::held::{self, DnsRequest};
+use super::quota::QuotaSlot;
+use super::server::DnsServerState;
 use super::upstream::{Upstream, lock};
 use crate::wire::Transport;
 
-/// Maximum number of REFUSED responses per second. Without a limit, an attacker could forge the source address of
-/// queries to flood a victim with responses.
+/// Maximum number of REFUSED responses per second. Without a limit, an attacker could forge the
+/// source address of queries to flood a victim with responses.
 const MAX_REFUSALS: u32 = 100;
 /// Pause after a socket error, in case the error is permanent.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Query that cannot be answered at once.
-pub(crate) enum Job {
+pub(crate) enum DeferredQuery {
     Forward(ForwardedQuery),
-    Hold(Endpoints, Request, Slot),
+    Hold(DatagramEndpoints, DnsRequest, QuotaSlot),
 }
 
 /// Query that upstream servers have to answer.
 pub(crate) struct ForwardedQuery {
-    endpoints: Endpoints,
+    endpoints: DatagramEndpoints,
     key: Box<[u8]>,
     request: Box<[u8]>,
-    slot: Slot,
+    slot: QuotaSlot,
     bypasses_docker: bool,
     /// An address of the container that asks.
     container: Option<IpAddr>,
@@ -57,12 +57,13 @@ pub(crate) fn bind(listen: SocketAddrV4) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Answers queries on a socket until the other end of `stopped` is closed. The socket stays usable for the next daemon.
+/// Answers queries on a socket until the other end of `stopped` is closed. The socket stays usable
+/// for the next daemon.
 pub(crate) fn serve(
-    shared: &Shared,
+    shared: &DnsServerState,
     socket: &UdpSocket,
     stopped: &PipeReader,
-    jobs: &mpsc::Sender<Job>,
+    jobs: &mpsc::Sender<DeferredQuery>,
 ) {
     let mut responder = Responder::new(shared.local.clone());
     while wait_for_query(socket, stopped) {
@@ -70,7 +71,8 @@ pub(crate) fn serve(
             Ok(()) => responder.answer(shared, socket, jobs),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
-                // Example: the network device is down. The pause keeps a permanent error from using a whole CPU.
+                // Example: the network device is down. The pause keeps a permanent error from using
+                // a whole CPU.
                 tracing::debug!(%error, "cannot receive DNS queries");
                 std::thread::sleep(PAUSE);
             }
@@ -87,11 +89,12 @@ fn wait_for_query(socket: &UdpSocket, stopped: &PipeReader) -> bool {
     stop.any() == Some(false)
 }
 
-/// Answers queries on a socket with little traffic, as a task without a thread of its own. Ends when aborted.
+/// Answers queries on a socket with little traffic, as a task without a thread of its own. Ends
+/// when aborted.
 pub(crate) async fn serve_task(
-    shared: Arc<Shared>,
+    shared: Arc<DnsServerState>,
     socket: Arc<tokio::net::UdpSocket>,
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<DeferredQuery>,
 ) {
     loop {
         shared.wait_for_budget().await;
@@ -116,9 +119,9 @@ pub(crate) async fn serve_task(
 /// Buffers for a batch of queries and their responses.
 pub(crate) struct Responder {
     builder: ResponseBuilder<StdRng>,
-    batch: Batch,
+    batch: DatagramBatch,
     responses: Vec<Vec<u8>>,
-    endpoints: Vec<Endpoints>,
+    endpoints: Vec<DatagramEndpoints>,
     key: Vec<u8>,
     /// Start of the current second, and the number of refusals in it.
     refusals: (Instant, u32),
@@ -129,7 +132,7 @@ impl Responder {
     pub fn new(local: LocalDomain) -> Self {
         Self {
             builder: ResponseBuilder::new(local, StdRng::seed_from_u64(rand::random())),
-            batch: Batch::default(),
+            batch: DatagramBatch::default(),
             responses: vec![Vec::new(); MAX_BATCH],
             endpoints: Vec::with_capacity(MAX_BATCH),
             key: Vec::new(),
@@ -138,7 +141,12 @@ impl Responder {
     }
 
     /// Answers the queries received last, or hands them over for upstream servers.
-    fn answer(&mut self, shared: &Shared, socket: &impl AsRawFd, jobs: &mpsc::Sender<Job>) {
+    fn answer(
+        &mut self,
+        shared: &DnsServerState,
+        socket: &impl AsRawFd,
+        jobs: &mpsc::Sender<DeferredQuery>,
+    ) {
         let Self {
             builder,
             batch,
@@ -161,30 +169,30 @@ impl Responder {
             let client = shared.identify(&arrival);
             let verdict = shared.answer(builder, request, &zone, client, &arrival, out);
             shared.counters.count(verdict);
-            if verdict == Verdict::Refused && !may_refuse(refusals) {
+            if verdict == QueryVerdict::Refused && !may_refuse(refusals) {
                 out.clear();
             }
 
-            if verdict == Verdict::Hold {
-                let request = Request {
+            if verdict == QueryVerdict::Hold {
+                let request = DnsRequest {
                     message: request.into(),
                     arrival,
                 };
                 match shared.held.acquire(arrival.source) {
                     // The queue has room for all slots.
-                    Some(slot) => drop(jobs.try_send(Job::Hold(from, request, slot))),
-                    None => shared.counters.count(Verdict::Refused),
+                    Some(slot) => drop(jobs.try_send(DeferredQuery::Hold(from, request, slot))),
+                    None => shared.counters.count(QueryVerdict::Refused),
                 }
             }
 
-            if verdict == Verdict::Forward && put_key(request, Transport::Udp, key) {
+            if verdict == QueryVerdict::Forward && put_key(request, Transport::Udp, key) {
                 let bypasses_docker = builder.bypasses_docker;
-                let container = zone.containers.weave_address_of(client.asker);
+                let container = zone.containers.weave_address_of(client.querier);
                 match shared.upstream(bypasses_docker).cached(key) {
                     Some((answer, age)) => {
                         put_answer(&answer, request, age, out);
                         shared.egress.record(container, request, out);
-                        shared.counters.count(Verdict::Cached);
+                        shared.counters.count(QueryVerdict::Cached);
                     }
                     None => {
                         let slot = shared.pending.acquire(*from.client.ip());
@@ -196,11 +204,11 @@ impl Responder {
                             bypasses_docker,
                             container,
                         });
-                        let is_queued =
-                            job.is_some_and(|job| jobs.try_send(Job::Forward(job)).is_ok());
+                        let is_queued = job
+                            .is_some_and(|job| jobs.try_send(DeferredQuery::Forward(job)).is_ok());
                         if !is_queued {
                             put_servfail(request, out);
-                            shared.counters.count(Verdict::Refused);
+                            shared.counters.count(QueryVerdict::Refused);
                         }
                     }
                 }
@@ -227,9 +235,9 @@ fn may_refuse((since, count): &mut (Instant, u32)) -> bool {
     *count <= MAX_REFUSALS
 }
 
-impl Job {
+impl DeferredQuery {
     /// Returns the addresses of the query's client and server, and its response.
-    async fn run(self, shared: &Shared) -> (Endpoints, Vec<u8>) {
+    async fn run(self, shared: &DnsServerState) -> (DatagramEndpoints, Vec<u8>) {
         match self {
             Self::Hold(endpoints, request, _slot) => {
                 (endpoints, held::answer(shared, request).await)
@@ -255,9 +263,9 @@ impl Job {
 
 /// Resolves the queries that have to wait, and sends the responses.
 pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
-    shared: Arc<Shared>,
+    shared: Arc<DnsServerState>,
     socket: Arc<S>,
-    mut jobs: mpsc::Receiver<Job>,
+    mut jobs: mpsc::Receiver<DeferredQuery>,
 ) {
     let mut waiting = JoinSet::new();
     loop {
@@ -278,23 +286,24 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
     }
 }
 
-/// Resolves one query through upstream servers and writes the response to `out`: SERVFAIL if no server answers.
+/// Resolves one query through upstream servers and writes the response to `out`: SERVFAIL if no
+/// server answers.
 pub(crate) async fn forward_one(
-    (shared, upstream): (&Shared, &Arc<Upstream>),
+    (shared, upstream): (&DnsServerState, &Arc<Upstream>),
     key: Box<[u8]>,
     request: &[u8],
-    slot: Slot,
+    slot: QuotaSlot,
     transport: Transport,
     out: &mut Vec<u8>,
 ) {
     match upstream.resolve(key, request, slot, transport).await {
         Some(answer) => {
             put_answer(&answer, request, 0, out);
-            shared.counters.count(Verdict::Forwarded);
+            shared.counters.count(QueryVerdict::Forwarded);
         }
         None => {
             put_servfail(request, out);
-            shared.counters.count(Verdict::Failed);
+            shared.counters.count(QueryVerdict::Failed);
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Client for upstream DNS servers: selects servers, retries, and validates responses (control.md 2.4).
+//! Client for upstream DNS servers: selects servers, retries, and validates responses (control.md
+//! 2.4).
 //!
-//! Servers are asked in their order, because often only the first knows a company's internal names. The next one is asked after a
-//! failure, or a wait. For a server that has recently been silent that wait is short, so a dead one barely delays clients.
+//! Servers are asked in their order, because often only the first knows a company's internal names.
+//! The next one is asked after a failure, or a wait. For a server that has recently been silent
+//! that wait is short, so a dead one barely delays clients.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -18,16 +20,17 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use weave_names::search::SearchList;
 
-use super::cache::{Cache, Key};
+use super::cache::{Key, ResponseCache};
 use super::client_networks::BridgeAddresses;
-use super::quota::Slot;
+use super::quota::QuotaSlot;
 use super::resolv::ResolvConf;
 use super::socket_pool::SocketPool;
-use super::wire::{self, Query, Question, Reader, Transport, rcode};
+use super::wire::{self, DnsMessageReader, Query, Question, Transport, rcode};
 
 /// Time that a server has to answer before the next one is asked too.
 const HEAD_START: Duration = Duration::from_secs(2);
-/// The same for a server that has recently been silent. That is enough for a nearby one to show that it is back.
+/// The same for a server that has recently been silent. That is enough for a nearby one to show
+/// that it is back.
 const SHORT_HEAD_START: Duration = Duration::from_millis(150);
 /// Time for which a silent server gets the short head start.
 const SILENT_FOR: Duration = Duration::from_secs(30);
@@ -42,8 +45,8 @@ const MAX_UDP: usize = 65_535;
 
 /// Docker's DNS server inside containers on user-defined networks.
 pub const DOCKER_DNS: SocketAddrV4 = SocketAddrV4::new(weave_types::EMBEDDED_DNS, 53);
-/// Address of Weave's DNS server inside such containers. Its queries to Docker's server leave from this address too,
-/// which distinguishes them from queries of the container.
+/// Address of Weave's DNS server inside such containers. Its queries to Docker's server leave from
+/// this address too, which distinguishes them from queries of the container.
 pub const IN_CONTAINER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 
 /// Source of the upstream servers' addresses.
@@ -63,8 +66,9 @@ pub(crate) type Reply = Option<Arc<[u8]>>;
 pub(crate) struct Upstream {
     resolv: Mutex<ResolvConf>,
     timeout: Duration,
-    /// `None` for the servers of one container. Docker's records have a TTL of ten minutes, but change earlier.
-    cache: Option<Mutex<Cache>>,
+    /// `None` for the servers of one container. Docker's records have a TTL of ten minutes, but
+    /// change earlier.
+    cache: Option<Mutex<ResponseCache>>,
     sockets: SocketPool,
     started: Instant,
     in_progress: Mutex<HashMap<Key, watch::Receiver<Option<Reply>>>>,
@@ -74,7 +78,7 @@ pub(crate) struct Upstream {
 
 /// One transmission of a query.
 #[derive(Clone, Copy)]
-struct Attempt {
+struct QueryAttempt {
     server: SocketAddr,
     /// Time until the next attempt.
     pause: Duration,
@@ -169,14 +173,14 @@ impl Upstream {
         lock(self.cache.as_ref()?).get(key, self.now())
     }
 
-    /// Resolves a query, or waits for the response to an identical one that is in progress. Uses TCP if the client
-    /// does, as the response may be large. The quota slot stays taken until there is a response, even if the client
-    /// disconnects.
+    /// Resolves a query, or waits for the response to an identical one that is in progress. Uses
+    /// TCP if the client does, as the response may be large. The quota slot stays taken until there
+    /// is a response, even if the client disconnects.
     pub(crate) async fn resolve(
         self: &Arc<Self>,
         key: Key,
         request: &[u8],
-        slot: Slot,
+        slot: QuotaSlot,
         transport: Transport,
     ) -> Reply {
         let (mut result, _slot) = self.start_query(key, request, slot, transport);
@@ -184,15 +188,15 @@ impl Upstream {
         reply.clone().flatten()
     }
 
-    /// Starts a query, and returns the receiver of its response. If an identical query is in progress already, returns
-    /// the receiver of that query, and hands `slot` back.
+    /// Starts a query, and returns the receiver of its response. If an identical query is in
+    /// progress already, returns the receiver of that query, and hands `slot` back.
     fn start_query(
         self: &Arc<Self>,
         key: Key,
         request: &[u8],
-        slot: Slot,
+        slot: QuotaSlot,
         transport: Transport,
-    ) -> (watch::Receiver<Option<Reply>>, Option<Slot>) {
+    ) -> (watch::Receiver<Option<Reply>>, Option<QuotaSlot>) {
         let mut in_progress = lock(&self.in_progress);
         if let Some(running_query) = in_progress.get(&key) {
             return (running_query.clone(), Some(slot));
@@ -218,7 +222,7 @@ impl Upstream {
     }
 
     /// Returns the attempts for one query, in their order.
-    fn attempts(&self, transport: Transport) -> VecDeque<Attempt> {
+    fn attempts(&self, transport: Transport) -> VecDeque<QueryAttempt> {
         let servers = self.servers();
         let mut silent = lock(&self.silent);
         silent.retain(|_, since| since.elapsed() < SILENT_FOR);
@@ -236,11 +240,12 @@ impl Upstream {
             } else if transport == Transport::Tcp {
                 vec![head_start]
             } else {
-                // Send the query twice, so that one lost datagram doesn't hand it to the next server.
+                // Send the query twice, so that one lost datagram doesn't hand it to the next
+                // server.
                 vec![head_start / 2; 2]
             };
 
-            attempts.extend(pauses.into_iter().map(|pause| Attempt {
+            attempts.extend(pauses.into_iter().map(|pause| QueryAttempt {
                 server,
                 pause,
                 is_retry: false,
@@ -254,7 +259,7 @@ impl Upstream {
                     .iter()
                     .cycle()
                     .take(MAX_RETRIES)
-                    .map(|&server| Attempt {
+                    .map(|&server| QueryAttempt {
                         server,
                         pause: RETRY_INTERVAL,
                         is_retry: true,
@@ -289,8 +294,8 @@ impl Upstream {
         (server, answer)
     }
 
-    /// Returns the first conclusive response (see [`is_conclusive`]), or else the first error response, or `None` if no
-    /// server answers in time.
+    /// Returns the first conclusive response (see [`is_conclusive`]), or else the first error
+    /// response, or `None` if no server answers in time.
     pub(crate) async fn query_servers(
         &self,
         request: &[u8],
@@ -318,7 +323,8 @@ impl Upstream {
                     unanswered.retain(|other| *other != server);
                     attempts.retain(|attempt| attempt.is_retry || attempt.server != server);
 
-                    // After a failure the next server is asked at once. Retries keep their interval, and end once a server has answered.
+                    // After a failure the next server is asked at once. Retries keep their
+                    // interval, and end once a server has answered.
                     match attempts.front() {
                         Some(next) if !next.is_retry && is_latest => next_at = tokio::time::Instant::now(),
                         Some(next) if next.is_retry && answer.is_ok() => attempts.clear(),
@@ -341,7 +347,8 @@ impl Upstream {
     }
 }
 
-/// Waits for a time that may have come. Tokio's timers alone would wait for the next full millisecond.
+/// Waits for a time that may have come. Tokio's timers alone would wait for the next full
+/// millisecond.
 async fn wait_until(time: tokio::time::Instant) {
     if tokio::time::Instant::now() < time {
         tokio::time::sleep_until(time).await;
@@ -350,7 +357,7 @@ async fn wait_until(time: tokio::time::Instant) {
 
 /// Returns false for response codes that say more about the server than about the name.
 fn is_conclusive(answer: &[u8]) -> bool {
-    let header = Reader::new(answer).header();
+    let header = DnsMessageReader::new(answer).header();
     header.is_some_and(|header| {
         let code = header.flags & wire::RCODE;
         !matches!(code, rcode::SERVFAIL | rcode::NOTIMP | rcode::REFUSED)
@@ -359,7 +366,7 @@ fn is_conclusive(answer: &[u8]) -> bool {
 
 /// Returns true if a message is the response to the request that was sent with this ID.
 fn is_response_to(message: &[u8], request: &[u8], id: u16) -> bool {
-    let mut reader = Reader::new(message);
+    let mut reader = DnsMessageReader::new(message);
     let Some(header) = reader
         .header()
         .filter(|header| header.id == id && header.flags & wire::QR != 0)

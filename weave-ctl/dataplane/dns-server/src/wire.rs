@@ -1,7 +1,8 @@
-//! Parser for DNS messages (RFC 1035, 4; RFC 6891), limited to the parts that a forwarding server needs.
+//! Parser for DNS messages (RFC 1035, 4; RFC 6891), limited to the parts that a forwarding server
+//! needs.
 //!
-//! Messages are parsed in place and forwarded byte by byte, so that unknown record types, options and flags arrive
-//! unchanged. Malformed input never causes a panic.
+//! Messages are parsed in place and forwarded byte by byte, so that unknown record types, options
+//! and flags arrive unchanged. Malformed input never causes a panic.
 
 use std::net::IpAddr;
 
@@ -72,7 +73,7 @@ pub(crate) enum Transport {
 
 /// Header of a message: the first twelve bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct DnsHeader {
     /// ID chosen by the client and repeated in the response.
     pub(crate) id: u16,
     /// Flags and codes, see the constants above.
@@ -94,7 +95,7 @@ pub(crate) struct Question<'a> {
 
 /// Resource record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Record<'a> {
+pub(crate) struct ResourceRecord<'a> {
     /// Record type.
     pub(crate) kind: u16,
     /// Record class; for OPT, the maximum size of UDP messages that the sender accepts, in bytes.
@@ -107,14 +108,15 @@ pub(crate) struct Record<'a> {
     pub(crate) data: &'a [u8],
 }
 
-/// Sequential reader of a message. Its methods return `None` at the end of the message or if the bytes are malformed.
+/// Sequential reader of a message. Its methods return `None` at the end of the message or if the
+/// bytes are malformed.
 #[derive(Clone, Debug)]
-pub(crate) struct Reader<'a> {
+pub(crate) struct DnsMessageReader<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> DnsMessageReader<'a> {
     /// Starts at the first byte.
     #[must_use]
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
@@ -136,11 +138,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the header.
-    pub(crate) fn header(&mut self) -> Option<Header> {
+    pub(crate) fn header(&mut self) -> Option<DnsHeader> {
         let id = self.u16()?;
         let flags = self.u16()?;
         let counts = [self.u16()?, self.u16()?, self.u16()?, self.u16()?];
-        Some(Header { id, flags, counts })
+        Some(DnsHeader { id, flags, counts })
     }
 
     /// Skips a name, which may end in a compression pointer.
@@ -177,7 +179,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a record of any section.
-    pub(crate) fn record(&mut self) -> Option<Record<'a>> {
+    pub(crate) fn record(&mut self) -> Option<ResourceRecord<'a>> {
         self.skip_name()?;
         let kind = self.u16()?;
         let class = self.u16()?;
@@ -186,7 +188,7 @@ impl<'a> Reader<'a> {
         let length = self.u16()?;
         let data = self.take(length.into())?;
 
-        Some(Record {
+        Some(ResourceRecord {
             kind,
             class,
             ttl,
@@ -196,7 +198,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns the offsets of an uncompressed name's labels, starting with 0. Returns `None` if the name is malformed.
+/// Returns the offsets of an uncompressed name's labels, starting with 0. Returns `None` if the
+/// name is malformed.
 pub(crate) fn labels(name: &[u8]) -> Option<impl Iterator<Item = usize> + '_> {
     let mut at = 0;
     loop {
@@ -219,22 +222,23 @@ pub(crate) fn labels(name: &[u8]) -> Option<impl Iterator<Item = usize> + '_> {
 /// Parsed query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Query<'a> {
-    pub(crate) header: Header,
+    pub(crate) header: DnsHeader,
     /// First question; `None` if the query has none.
     pub(crate) question: Option<Question<'a>>,
-    /// Maximum size of a UDP response that the client accepts according to its OPT record, in bytes.
+    /// Maximum size of a UDP response that the client accepts according to its OPT record, in
+    /// bytes.
     pub(crate) udp_size: Option<u16>,
 }
 
 impl<'a> Query<'a> {
     /// Parses a query. The error contains the header if that much was readable.
-    pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Option<Header>> {
-        let mut reader = Reader::new(bytes);
+    pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Option<DnsHeader>> {
+        let mut reader = DnsMessageReader::new(bytes);
         let header = reader.header().ok_or(None)?;
         Self::body(header, &mut reader).ok_or(Some(header))
     }
 
-    fn body(header: Header, reader: &mut Reader<'a>) -> Option<Self> {
+    fn body(header: DnsHeader, reader: &mut DnsMessageReader<'a>) -> Option<Self> {
         let [questions, records @ ..] = header.counts;
         let question = match questions {
             0 => None,
@@ -261,7 +265,7 @@ impl<'a> Query<'a> {
 }
 
 /// Addresses in a response.
-pub(crate) struct Response {
+pub(crate) struct DnsResponse {
     pub(crate) flags: u16,
     /// Addresses in the answer section, at the end of any chain of CNAME records.
     pub(crate) addresses: Vec<IpAddr>,
@@ -271,10 +275,10 @@ pub(crate) struct Response {
     pub(crate) ttl: u32,
 }
 
-impl Response {
+impl DnsResponse {
     /// Parses a response, as far as its records are complete.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = DnsMessageReader::new(bytes);
         let header = reader.header()?;
         let [questions, answers, ..] = header.counts;
         for _ in 0..questions {
@@ -302,13 +306,14 @@ impl Response {
     }
 }
 
-/// Returns a recursive query with the ID 0 for a name in wire format. With `udp_size` it has an OPT record without options.
+/// Returns a recursive query with the ID 0 for a name in wire format. With `udp_size` it has an OPT
+/// record without options.
 pub(crate) fn query(name: &[u8], kind: u16, udp_size: Option<u16>) -> Vec<u8> {
     let mut out = Vec::new();
     let counts = [1, 0, 0, udp_size.is_some().into()];
     put_header(
         &mut out,
-        Header {
+        DnsHeader {
             id: 0,
             flags: RD,
             counts,
@@ -326,7 +331,8 @@ pub(crate) fn query(name: &[u8], kind: u16, udp_size: Option<u16>) -> Vec<u8> {
     out
 }
 
-/// Returns labels in wire format as text, in lower case and without a final dot. Bytes that no host name has become `?`.
+/// Returns labels in wire format as text, in lower case and without a final dot. Bytes that no host
+/// name has become `?`.
 pub(crate) fn text(mut labels: &[u8]) -> String {
     let mut text = String::with_capacity(labels.len());
     while let [length @ 1..=u8::MAX, rest @ ..] = labels
@@ -349,7 +355,7 @@ pub(crate) fn text(mut labels: &[u8]) -> String {
 }
 
 /// Writes a header at the start of an empty message.
-pub(crate) fn put_header(out: &mut Vec<u8>, header: Header) {
+pub(crate) fn put_header(out: &mut Vec<u8>, header: DnsHeader) {
     for number in [header.id, header.flags].iter().chain(&header.counts) {
         out.extend(number.to_be_bytes());
     }
@@ -386,13 +392,17 @@ mod tests {
             (b"\xc0\x0c\0\x01\0\x01", false),
             (b"\x01a\0\0\x01\0", false),
         ] {
-            assert_eq!(Reader::new(bytes).question().is_some(), good, "{bytes:?}");
+            assert_eq!(
+                DnsMessageReader::new(bytes).question().is_some(),
+                good,
+                "{bytes:?}"
+            );
         }
         let long = [
             [b"\x3f".as_slice(), &[b'a'; 63]].concat().repeat(4),
             vec![0; 5],
         ]
         .concat();
-        assert_eq!(Reader::new(&long).question(), None, "257 bytes");
+        assert_eq!(DnsMessageReader::new(&long).question(), None, "257 bytes");
     }
 }

@@ -1,8 +1,9 @@
-//! Files that `weave-ctl` contains, so that one file is a whole installation. `cargo xtask build-ebpf` builds them.
+//! Files that `weave-ctl` contains, so that one file is a whole installation. `cargo xtask
+//! build-ebpf` builds them.
 
 /// File that is compiled into the program.
 #[derive(Debug)]
-pub struct File {
+pub struct EmbeddedFile {
     name: &'static str,
     /// Content in the DEFLATE format (RFC 1951).
     compressed: &'static [u8],
@@ -11,24 +12,24 @@ pub struct File {
 /// Error of a development build that was made before `cargo xtask build-ebpf`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this program was built without {0}: build it again with `cargo xtask build-ebpf`")]
-pub struct Missing(&'static str);
+pub struct MissingEmbeddedFile(&'static str);
 
-impl File {
+impl EmbeddedFile {
     /// Returns the content.
     ///
     /// # Errors
     /// If the program was built without the file.
-    pub fn bytes(&self) -> Result<Vec<u8>, Missing> {
+    pub fn bytes(&self) -> Result<Vec<u8>, MissingEmbeddedFile> {
         miniz_oxide::inflate::decompress_to_vec(self.compressed)
             .ok()
             .filter(|content| !content.is_empty())
-            .ok_or(Missing(self.name))
+            .ok_or(MissingEmbeddedFile(self.name))
     }
 }
 
 macro_rules! embed {
     ($name:literal) => {
-        File {
+        EmbeddedFile {
             name: $name,
             compressed: include_bytes!(concat!(env!("OUT_DIR"), "/", $name)),
         }
@@ -36,13 +37,13 @@ macro_rules! embed {
 }
 
 /// BPF programs and maps, as an ELF object.
-pub static BPF_OBJECT: File = embed!("weave.bpf.o");
+pub static BPF_OBJECT: EmbeddedFile = embed!("weave.bpf.o");
 /// Variant of [`BPF_OBJECT`] whose programs log the frames that they drop or relay.
-pub static DEBUG_BPF_OBJECT: File = embed!("weave-debug.bpf.o");
+pub static DEBUG_BPF_OBJECT: EmbeddedFile = embed!("weave-debug.bpf.o");
 /// Static program that delays a Docker container's command until the container is attached.
-pub static WAIT_HELPER: File = embed!("weave-wait");
+pub static WAIT_HELPER: EmbeddedFile = embed!("weave-wait");
 /// Static program that container runtimes call as their CNI or netavark plugin.
-pub static RUNTIME_PLUGIN: File = embed!("weave-plugin");
+pub static RUNTIME_PLUGIN: EmbeddedFile = embed!("weave-plugin");
 
 /// Versions of the compiler and the linker that built the BPF objects, as one line of text.
-pub static BPF_COMPILER: File = embed!("bpf-compiler.txt");
+pub static BPF_COMPILER: EmbeddedFile = embed!("bpf-compiler.txt");

@@ -1,4 +1,5 @@
-//! Identifies the user behind a connection. The kernel knows the owner of each socket of this host, also for TCP.
+//! Identifies the user behind a connection. The kernel knows the owner of each socket of this host,
+//! also for TCP.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +24,8 @@ pub enum Caller {
 pub struct CallerProcess(pub u32);
 
 impl CallerProcess {
-    /// Identifies the caller; `None` if its process is in a PID namespace that this process cannot see.
+    /// Identifies the caller; `None` if its process is in a PID namespace that this process cannot
+    /// see.
     pub(crate) fn over_unix(stream: &UnixStream) -> Option<Self> {
         let pid = stream.peer_cred().ok()?.pid()?;
         u32::try_from(pid).ok().filter(|pid| *pid > 0).map(Self)
@@ -39,15 +41,16 @@ impl Caller {
         }
     }
 
-    /// Identifies the other end of a TCP connection. A server on this host counts as remote until it has accepted the
-    /// connection.
+    /// Identifies the other end of a TCP connection. A server on this host counts as remote until
+    /// it has accepted the connection.
     pub fn over_tcp(stream: &TcpStream, remote: SocketAddr) -> Self {
         let Ok(local) = stream.local_addr() else {
             return Self::Remote(remote.ip().to_canonical());
         };
 
-        // Query twice, because the kernel reports root as the owner of a socket that is being closed. If the socket is
-        // still open at the second query, the first answer was its real owner.
+        // Query twice, because the kernel reports root as the owner of a socket that is being
+        // closed. If the socket is still open at the second query, the first answer was its real
+        // owner.
         match owner(remote, local).zip(owner(remote, local)) {
             Some((uid, _)) => Self::of_user(uid),
             None => Self::Remote(remote.ip().to_canonical()),
@@ -57,16 +60,18 @@ impl Caller {
     /// Identifies the other end of a connection over a Unix socket.
     pub fn over_unix(stream: &UnixStream) -> Self {
         let uid = stream.peer_cred().map(|cred| cred.uid());
-        // Without credentials, assume 65534 (`nobody`), which the kernel also reports for unknown users.
+        // Without credentials, assume 65534 (`nobody`), which the kernel also reports for unknown
+        // users.
         Self::of_user(uid.unwrap_or(65534))
     }
 }
 
-/// Returns the owner of the socket with these endpoints, if the socket is open in this network namespace.
+/// Returns the owner of the socket with these endpoints, if the socket is open in this network
+/// namespace.
 fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     let found = query_kernel(from, to);
-    // The daemon's own end of the connection certainly exists. If the kernel does not find that either, it lacks
-    // `tcp_diag`, so fall back to /proc.
+    // The daemon's own end of the connection certainly exists. If the kernel does not find that
+    // either, it lacks `tcp_diag`, so fall back to /proc.
     if found.is_none() && query_kernel(to, from).is_none() {
         return find_in_proc(from, to);
     }

@@ -1,5 +1,5 @@
-//! Access control of the HTTP API: refuses containers, web pages, and connections from other hosts to loopback
-//! addresses (control.md 3.1).
+//! Access control of the HTTP API: refuses containers, web pages, and connections from other hosts
+//! to loopback addresses (control.md 3.1).
 
 use std::mem::offset_of;
 use std::net::{IpAddr, SocketAddr};
@@ -25,16 +25,16 @@ const CONTAINER_BRIDGES: [&str; 5] = ["docker0", "docker_gwbridge", "cni0", "cbr
 
 /// Criteria by which connections from containers are recognised.
 #[derive(Debug, Clone, Default)]
-pub struct Guard {
+pub struct HttpGuard {
     /// Name of the weave bridge.
     pub bridge: String,
     /// Address ranges of the containers, IPv4 and IPv6.
     pub ranges: Vec<IpNetwork>,
 }
 
-impl Guard {
-    /// True if a connection comes from a container. `ingress` is the interface on which the connection arrived, if
-    /// known.
+impl HttpGuard {
+    /// True if a connection comes from a container. `ingress` is the interface on which the
+    /// connection arrived, if known.
     fn is_container(&self, from: IpAddr, ingress: Option<&str>) -> bool {
         if from.is_loopback() || ingress == Some("lo") {
             return false;
@@ -43,8 +43,8 @@ impl Guard {
             return true;
         }
 
-        // Another host may have an address of the container range on a network that this host is connected to. Packets
-        // to that address reach the host, not a container.
+        // Another host may have an address of the container range on a network that this host is
+        // connected to. Packets to that address reach the host, not a container.
         let is_in_range = self.ranges.iter().any(|range| range.contains(from));
         is_in_range && !ingress.is_some_and(|name| on_link(from, name))
     }
@@ -53,21 +53,23 @@ impl Guard {
         name == self.bridge || CONTAINER_BRIDGES.contains(&name) || is_docker_network_bridge(name)
     }
 
-    /// True for a connection from a container, and for a connection from another host to a loopback address.
+    /// True for a connection from a container, and for a connection from another host to a loopback
+    /// address.
     pub(crate) fn is_refused(&self, stream: &TcpStream, remote: SocketAddr) -> bool {
         let ours = stream
             .local_addr()
             .ok()
             .map(|ours| ours.ip().to_canonical());
 
-        // Equal addresses at both ends mean that the host connects to itself; the kernel accepts such packets from
-        // nowhere else. The incoming interface would mislead here: the kernel reports the one with that address, not
-        // `lo`.
+        // Equal addresses at both ends mean that the host connects to itself; the kernel accepts
+        // such packets from nowhere else. The incoming interface would mislead here: the kernel
+        // reports the one with that address, not `lo`.
         if ours == Some(remote.ip().to_canonical()) {
             return false;
         }
 
-        // With `route_localnet`, the kernel accepts connections to loopback addresses from other hosts.
+        // With `route_localnet`, the kernel accepts connections to loopback addresses from other
+        // hosts.
         if ours.is_some_and(|ours| ours.is_loopback()) {
             return !is_own(remote.ip().to_canonical());
         }
@@ -80,7 +82,8 @@ impl Guard {
     }
 }
 
-/// Docker names the bridges of user-defined networks `br-` and the first 12 digits of the network ID.
+/// Docker names the bridges of user-defined networks `br-` and the first 12 digits of the network
+/// ID.
 fn is_docker_network_bridge(name: &str) -> bool {
     name.strip_prefix("br-")
         .is_some_and(|id| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit()))
@@ -129,8 +132,8 @@ fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
     parse_interface(control.get(..length)?)
 }
 
-/// Finds the interface index of IP_PKTINFO or IPV6_PKTINFO in a list of control messages (`struct cmsghdr`, aligned
-/// to words).
+/// Finds the interface index of IP_PKTINFO or IPV6_PKTINFO in a list of control messages (`struct
+/// cmsghdr`, aligned to words).
 fn parse_interface(mut control: &[u8]) -> Option<u32> {
     const HEADER: usize = size_of::<libc::cmsghdr>();
     const WORD: usize = size_of::<usize>();
@@ -186,10 +189,12 @@ fn operator_advice() -> String {
     )
 }
 
-/// Restricts a router to requests that change nothing, and drops their bodies unread. Other requests get status 403.
+/// Restricts a router to requests that change nothing, and drops their bodies unread. Other
+/// requests get status 403.
 pub(crate) fn read_only(router: Router) -> Router {
     router.layer(from_fn(|request: Request, next: Next| async move {
-        // `GET /ring` is not a mere read: it starts the first division of the address range among the peers.
+        // `GET /ring` is not a mere read: it starts the first division of the address range among
+        // the peers.
         let reads = [Method::GET, Method::HEAD].contains(request.method()) && request.uri().path() != "/ring";
         if !reads {
             return reply::refusal(request.uri(), ErrorCode::Forbidden, &operator_advice());
@@ -205,8 +210,9 @@ pub(crate) fn read_only(router: Router) -> Router {
     }))
 }
 
-/// Refuses requests of web pages: those with headers that only browsers send, and, on the loopback interface, those for
-/// a domain name, which a malicious page may have pointed there (DNS rebinding).
+/// Refuses requests of web pages: those with headers that only browsers send, and, on the loopback
+/// interface, those for a domain name, which a malicious page may have pointed there (DNS
+/// rebinding).
 pub(crate) fn refuse_web_pages(router: Router, listens_at: Option<SocketAddr>) -> Router {
     let loopback = listens_at.is_some_and(|address| address.ip().is_loopback());
     router.layer(from_fn(move |request: Request, next: Next| async move {
@@ -223,7 +229,8 @@ pub(crate) fn refuse_web_pages(router: Router, listens_at: Option<SocketAddr>) -
     }))
 }
 
-/// True if the `Host` header is an address, `localhost`, or a name without a dot, which no domain can have.
+/// True if the `Host` header is an address, `localhost`, or a name without a dot, which no domain
+/// can have.
 fn is_local_name(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(HOST) else {
         return true;
@@ -249,7 +256,7 @@ mod tests {
 
     #[test]
     fn containers_are_recognised_by_address_and_bridge() {
-        let guard = Guard {
+        let guard = HttpGuard {
             bridge: "weave".to_owned(),
             ranges: vec![
                 "10.32.0.0/12".parse().unwrap(),

@@ -1,7 +1,7 @@
 //! HTTP listener, over TCP or a Unix socket (control.md 3.1).
 //!
-//! It asks the kernel who is at the other end of each connection, refuses containers and web pages, and limits the
-//! connections of each caller. Each request that reaches the router has the caller's
+//! It asks the kernel who is at the other end of each connection, refuses containers and web pages,
+//! and limits the connections of each caller. Each request that reaches the router has the caller's
 //! [`Access`](weave_api_types::v1::Access) as an extension.
 #![forbid(unsafe_code)]
 
@@ -12,5 +12,5 @@ pub mod reply;
 mod serve;
 
 pub use caller::{Caller, CallerProcess};
-pub use guard::Guard;
+pub use guard::HttpGuard;
 pub use serve::{BindError, CONTROL_SOCKET, Listener, serve};

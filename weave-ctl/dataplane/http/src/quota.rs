@@ -1,5 +1,5 @@
-//! Quotas for connections per caller. A caller at its limit loses its oldest idle connection, so that
-//! idle connections lock nobody out. Other callers never use up root's quota.
+//! Quotas for connections per caller. A caller at its limit loses its oldest idle connection, so
+//! that idle connections lock nobody out. Other callers never use up root's quota.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const MAX_ROOT: usize = 512;
 
 /// Open connection.
 #[derive(Debug)]
-struct Connection {
+struct TrackedConnection {
     caller: Caller,
     busy: Arc<AtomicBool>,
     task: AbortHandle,
@@ -28,13 +28,13 @@ struct Connection {
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionQuota {
     /// Connections by their number, oldest first.
-    connections: BTreeMap<u64, Connection>,
+    connections: BTreeMap<u64, TrackedConnection>,
     last_number: u64,
 }
 
 impl ConnectionQuota {
-    /// Makes room for another connection of a caller, if necessary by closing an idle one. Returns false if the caller
-    /// has to be refused.
+    /// Makes room for another connection of a caller, if necessary by closing an idle one. Returns
+    /// false if the caller has to be refused.
     pub(crate) fn make_room(&mut self, caller: Caller) -> bool {
         let is_own_quota = caller == Caller::Root
             || self.count(|connection| connection.caller == caller) >= MAX_PER_CALLER;
@@ -43,7 +43,7 @@ impl ConnectionQuota {
             _ if is_own_quota => MAX_PER_CALLER,
             _ => MAX_OTHERS,
         };
-        let in_quota = |connection: &Connection| {
+        let in_quota = |connection: &TrackedConnection| {
             if is_own_quota {
                 connection.caller == caller
             } else {
@@ -78,7 +78,7 @@ impl ConnectionQuota {
         true
     }
 
-    fn count(&self, which: impl Fn(&Connection) -> bool) -> usize {
+    fn count(&self, which: impl Fn(&TrackedConnection) -> bool) -> usize {
         self.connections
             .values()
             .filter(|connection| which(connection))
@@ -88,7 +88,7 @@ impl ConnectionQuota {
     /// Adds a connection. `busy` is true while a request is pending.
     pub(crate) fn add(&mut self, caller: Caller, busy: Arc<AtomicBool>, task: AbortHandle) {
         self.last_number += 1;
-        let connection = Connection { caller, busy, task };
+        let connection = TrackedConnection { caller, busy, task };
         self.connections.insert(self.last_number, connection);
     }
 

@@ -83,7 +83,8 @@ fn status_of(code: ErrorCode) -> StatusCode {
     StatusCode::from_u16(code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
-/// Returns whether an `Accept` header is exactly `application/json`. Weave Net recognises no other form either.
+/// Returns whether an `Accept` header is exactly `application/json`. Weave Net recognises no other
+/// form either.
 pub fn wants_json(headers: &HeaderMap) -> bool {
     headers.get_all(ACCEPT).iter().any(|value| value == JSON)
 }

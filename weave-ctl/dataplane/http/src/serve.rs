@@ -1,6 +1,7 @@
 //! HTTP server: listening sockets, time and size limits for clients, and graceful shutdown.
 //!
-//! [`serve`] accepts connections on a [`Listener`], asks the kernel who the caller is, and picks the router for that caller: the full one, a read-only one, or one that refuses everything.
+//! [`serve`] accepts connections on a [`Listener`], asks the kernel who the caller is, and picks
+//! the router for that caller: the full one, a read-only one, or one that refuses everything.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,12 +20,12 @@ use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weave_api_types::v1::Access;
-use weave_sockets::{Claim, Key};
+use weave_sockets::{SocketClaim, SocketKey};
 use weave_types::stream::Stream;
 use weave_types::{sockopt, unix_socket};
 
 use super::caller::{Caller, CallerProcess};
-use super::guard::{self, Guard};
+use super::guard::{self, HttpGuard};
 use super::quota::ConnectionQuota;
 
 /// Time limit for receiving the request line and headers.
@@ -33,11 +34,13 @@ const HEADER_TIME: Duration = Duration::from_secs(30);
 const HEADER_LIMIT: usize = 64 * 1024;
 /// Time limit for pending requests after the stop signal.
 const GRACE: Duration = Duration::from_secs(2);
-/// Pause after a failed accept, which prevents a busy loop when the process is out of file descriptors.
+/// Pause after a failed accept, which prevents a busy loop when the process is out of file
+/// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
-/// Maximum number of connections beyond the quota that are kept open to tell them so. Further ones are closed.
+/// Maximum number of connections beyond the quota that are kept open to tell them so. Further ones
+/// are closed.
 const MAX_OVER_QUOTA: usize = 16;
 /// Time limit for such a connection.
 const OVER_QUOTA_TIME: Duration = Duration::from_secs(1);
@@ -61,23 +64,23 @@ pub const CONTROL_SOCKET: &str = "control.sock";
 /// Listening socket. Dropping it removes the file of a Unix socket.
 #[derive(Debug)]
 pub struct Listener {
-    socket: Socket,
-    guard: Option<Guard>,
+    socket: ListeningSocket,
+    guard: Option<HttpGuard>,
 }
 
 #[derive(Debug)]
-enum Socket {
+enum ListeningSocket {
     Tcp {
         listener: TcpListener,
-        _claim: Claim,
+        _claim: SocketClaim,
     },
     /// Unix socket, with its file if this process has to remove the file.
     Unix(UnixListener, Option<PathBuf>),
 }
 
 impl Listener {
-    /// Listens on `host:port`, on `:port` (all addresses), or on a Unix socket if the text starts with `/`. Returns
-    /// `None` for a blank text.
+    /// Listens on `host:port`, on `:port` (all addresses), or on a Unix socket if the text starts
+    /// with `/`. Returns `None` for a blank text.
     ///
     /// # Errors
     /// If the address is invalid or in use.
@@ -106,13 +109,14 @@ impl Listener {
         }))
     }
 
-    /// Takes over a Unix socket that another process has created and whose file that process removes.
+    /// Takes over a Unix socket that another process has created and whose file that process
+    /// removes.
     ///
     /// # Errors
     /// Fails if the socket cannot be made non-blocking.
     pub fn inherited(listener: std::os::unix::net::UnixListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
-        let socket = Socket::Unix(UnixListener::from_std(listener)?, None);
+        let socket = ListeningSocket::Unix(UnixListener::from_std(listener)?, None);
         Ok(Self {
             socket,
             guard: None,
@@ -121,7 +125,7 @@ impl Listener {
 
     /// Refuses TCP connections from containers, and those from other hosts to a loopback address.
     #[must_use]
-    pub fn guarded(mut self, guard: Guard) -> Self {
+    pub fn guarded(mut self, guard: HttpGuard) -> Self {
         self.guard = Some(guard);
         self
     }
@@ -130,15 +134,15 @@ impl Listener {
     #[must_use]
     pub fn local_addr(&self) -> Option<SocketAddr> {
         match &self.socket {
-            Socket::Tcp { listener, .. } => listener.local_addr().ok(),
-            Socket::Unix(..) => None,
+            ListeningSocket::Tcp { listener, .. } => listener.local_addr().ok(),
+            ListeningSocket::Unix(..) => None,
         }
     }
 
     /// Accepts a connection and determines its caller and access rights.
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedHttpConnection> {
         Ok(match &self.socket {
-            Socket::Tcp { listener, .. } => {
+            ListeningSocket::Tcp { listener, .. } => {
                 let (stream, remote) = listener.accept().await?;
                 stream.set_nodelay(true)?;
 
@@ -155,7 +159,7 @@ impl Listener {
                     _ => Some(Access::Reader),
                 };
 
-                Accepted {
+                AcceptedHttpConnection {
                     stream: Box::new(stream),
                     caller,
                     process: None,
@@ -163,7 +167,7 @@ impl Listener {
                 }
             }
             // The mode of the file restricts who can connect.
-            Socket::Unix(listener, _) => {
+            ListeningSocket::Unix(listener, _) => {
                 let (stream, _) = listener.accept().await?;
                 let caller = Caller::over_unix(&stream);
                 let process = CallerProcess::over_unix(&stream);
@@ -173,7 +177,7 @@ impl Listener {
                     Access::Operator
                 };
 
-                Accepted {
+                AcceptedHttpConnection {
                     stream: Box::new(stream),
                     caller,
                     process,
@@ -185,7 +189,7 @@ impl Listener {
 }
 
 /// Connection with what the kernel knows of its other end.
-struct Accepted {
+struct AcceptedHttpConnection {
     stream: Box<dyn Stream>,
     caller: Caller,
     process: Option<CallerProcess>,
@@ -194,13 +198,13 @@ struct Accepted {
 }
 
 /// Listens on the first address of `host:port`, IPv4 if it has one.
-async fn bind_tcp(address: &str) -> io::Result<Socket> {
+async fn bind_tcp(address: &str) -> io::Result<ListeningSocket> {
     let resolved = tokio::net::lookup_host(address)
         .await?
         .min_by_key(SocketAddr::is_ipv6);
     let address = resolved.ok_or(io::ErrorKind::AddrNotAvailable)?;
-    let (listener, claim) = weave_sockets::open(Key::Tcp(address), || listen_on(address))?;
-    Ok(Socket::Tcp {
+    let (listener, claim) = weave_sockets::open(SocketKey::Tcp(address), || listen_on(address))?;
+    Ok(ListeningSocket::Tcp {
         listener: TcpListener::from_std(listener)?,
         _claim: claim,
     })
@@ -224,27 +228,27 @@ fn listen_on(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     socket.listen(BACKLOG)?.into_std()
 }
 
-fn bind_unix(path: &Path) -> io::Result<Socket> {
+fn bind_unix(path: &Path) -> io::Result<ListeningSocket> {
     let group = Group::from_name(GROUP).ok().flatten();
-    let access = unix_socket::Access {
+    let access = unix_socket::SocketAccess {
         user: None,
         group: group.map(|group| group.gid.as_raw()),
         mode: SOCKET_MODE,
     };
     let listener = UnixListener::from_std(unix_socket::listen(path, access)?)?;
-    Ok(Socket::Unix(listener, Some(path.to_owned())))
+    Ok(ListeningSocket::Unix(listener, Some(path.to_owned())))
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        if let Socket::Unix(_, Some(path)) = &self.socket {
+        if let ListeningSocket::Unix(_, Some(path)) = &self.socket {
             let _ = std::fs::remove_file(path);
         }
     }
 }
 
-/// Serves until `stop` completes, then waits up to two seconds for pending requests. If a client disconnects, its
-/// pending call to the daemon is cancelled.
+/// Serves until `stop` completes, then waits up to two seconds for pending requests. If a client
+/// disconnects, its pending call to the daemon is cancelled.
 pub async fn serve(listener: Listener, router: Router, stop: impl Future<Output = ()> + Send) {
     let router = guard::refuse_web_pages(router, listener.local_addr());
     let refused = guard::refuse_all();
@@ -298,7 +302,7 @@ pub async fn serve(listener: Listener, router: Router, stop: impl Future<Output 
 
 /// Serves one connection. `busy` is true while a request is pending.
 async fn connection(
-    accepted: Accepted,
+    accepted: AcceptedHttpConnection,
     router: Router,
     mut stopped: watch::Receiver<()>,
     busy: Arc<AtomicBool>,

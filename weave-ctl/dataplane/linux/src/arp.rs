@@ -1,5 +1,5 @@
-//! Gratuitous ARP and unsolicited neighbour advertisements: update the neighbour caches of other hosts after an address
-//! has moved (control.md 4.5).
+//! Gratuitous ARP and unsolicited neighbour advertisements: update the neighbour caches of other
+//! hosts after an address has moved (control.md 4.5).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -106,8 +106,8 @@ fn send(socket: &Socket, index: u32, mac: Mac, address: IpAddr) -> io::Result<()
         .map(drop)
 }
 
-/// Returns the address with which a raw packet socket sends through a device. `protocol` is the EtherType, in host byte
-/// order.
+/// Returns the address with which a raw packet socket sends through a device. `protocol` is the
+/// EtherType, in host byte order.
 ///
 /// # Errors
 /// If the index is invalid.
@@ -152,7 +152,8 @@ mod tests {
             ip.starts_with("6000000000203affFD77656176650000".to_lowercase().as_str()),
             "{ip}"
         );
-        // Source, destination, length and protocol, followed by the message with its checksum, add up to zero.
+        // Source, destination, length and protocol, followed by the message with its checksum, add
+        // up to zero.
         let covered = [&frame[22..54], &[0, 0, 0, 32, 0, 0, 0, 58], &frame[54..]].concat();
         assert_eq!(checksum(&covered), 0);
         assert_eq!(frame[54..62], [136, 0, frame[56], frame[57], 0x20, 0, 0, 0]);

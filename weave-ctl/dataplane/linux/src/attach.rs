@@ -1,6 +1,8 @@
 //! Attaches a container to the bridge with a pair of interfaces (control.md 4.5).
 //!
-//! [`attach`] takes an [`AttachRequest`], creates the pair if it is missing, and adds the addresses and routes that it lacks. The port's identity is stored, and the caller admits the port, before any new address can be used.
+//! [`attach`] takes an [`AttachRequest`], creates the pair if it is missing, and adds the addresses
+//! and routes that it lacks. The port's identity is stored, and the caller admits the port, before
+//! any new address can be used.
 
 use std::os::fd::AsFd;
 use std::os::fd::AsRawFd;
@@ -12,14 +14,15 @@ use serde::{Deserialize, Serialize};
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
-use super::bandwidth::{self, Limits};
+use super::bandwidth::{self, BandwidthLimits};
 use super::bridge::{self, HOST_END};
-use super::identity::Identity;
+use super::identity::PortIdentity;
 use super::link::{Link, UNFINISHED_GROUP, check_name};
 use super::routes::{self, Route};
 use super::{Mac, NetError, Netlink, Netns, arp, driver, ipv6, multicast, pair, underlay};
 
-/// Prefix of the temporary name that Weave Net gave the container end. Error messages still contain that name.
+/// Prefix of the temporary name that Weave Net gave the container end. Error messages still contain
+/// that name.
 const GUEST_END: &str = "vethwepg";
 /// Maximum time to wait until a new interface carries traffic.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,8 +44,8 @@ pub struct Interface {
     pub mtu: u32,
     /// Whether the bridge may send frames of the container back to it.
     pub hairpin: bool,
-    /// Whether to accept multicast only from the subnets of the addresses. Installing the filter is the slowest step of
-    /// attaching.
+    /// Whether to accept multicast only from the subnets of the addresses. Installing the filter is
+    /// the slowest step of attaching.
     pub multicast_filter: bool,
     /// Routes through the interface.
     pub routes: Vec<Route>,
@@ -71,24 +74,25 @@ pub struct AttachRequest<'a> {
     pub port: &'a str,
     /// Container end.
     pub interface: Interface,
-    /// Addresses to add. The IPv6 addresses derived from them ([`ipv6`]) are added too. Addresses that the interface
-    /// already has are kept.
+    /// Addresses to add. The IPv6 addresses derived from them ([`ipv6`]) are added too. Addresses
+    /// that the interface already has are kept.
     pub addrs: Vec<IpNetwork>,
     /// Name of the weave bridge.
     pub bridge: &'a str,
     /// Whether to route 224.0.0.0/4 through the interface.
     pub multicast_route: bool,
     /// Bandwidth limits.
-    pub limits: Limits,
+    pub limits: BandwidthLimits,
     /// Source addresses that the container may use besides its own.
     pub sources: Sources,
 }
 
-/// Attaches a container to the bridge. Idempotent. `admit` gets the container's port before the container can use its
-/// new addresses, and may refuse it.
+/// Attaches a container to the bridge. Idempotent. `admit` gets the container's port before the
+/// container can use its new addresses, and may refuse it.
 ///
 /// # Errors
-/// If the bridge is missing or the kernel refuses a change. A pair created by this call is removed again.
+/// If the bridge is missing or the kernel refuses a change. A pair created by this call is removed
+/// again.
 pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     nl: &Netlink,
     request: &AttachRequest<'_>,
@@ -98,7 +102,7 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     let bridge = bridge::find(nl, request.bridge).await?;
     let guest = Netlink::open(request.ns).await?;
 
-    let found = Pair::find(nl, &guest, request.port).await?;
+    let found = ContainerPair::find(nl, &guest, request.port).await?;
     let created = found.is_none();
     if created {
         create_pair(nl, request, &bridge).await?;
@@ -107,7 +111,7 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     let configured = async {
         let pair = match found {
             Some(pair) => pair,
-            None => Pair {
+            None => ContainerPair {
                 host: nl.link(request.port).await?,
                 guest: guest.link(&request.interface.name).await?,
             },
@@ -130,7 +134,8 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
 /// Works like [`attach`] on a pair that a container runtime owns, and so creates none.
 ///
 /// # Errors
-/// [`NetError::NotAttached`] if the container doesn't have its end, or loses it meanwhile. Otherwise as [`attach`].
+/// [`NetError::NotAttached`] if the container doesn't have its end, or loses it meanwhile.
+/// Otherwise as [`attach`].
 pub async fn reconfigure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     nl: &Netlink,
     request: &AttachRequest<'_>,
@@ -138,25 +143,29 @@ pub async fn reconfigure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
 ) -> Result<(), E> {
     let bridge = bridge::find(nl, request.bridge).await?;
     let guest = Netlink::open(request.ns).await?;
-    let found = Pair::find(nl, &guest, request.port).await?;
+    let found = ContainerPair::find(nl, &guest, request.port).await?;
     let pair = found.ok_or(NetError::NotAttached)?;
 
     let result = configure(nl, &guest, request, &bridge, &pair, false, admit).await;
-    if result.is_err() && Pair::find(nl, &guest, request.port).await?.is_none() {
+    if result.is_err()
+        && ContainerPair::find(nl, &guest, request.port)
+            .await?
+            .is_none()
+    {
         return Err(NetError::NotAttached.into());
     }
     result
 }
 
 /// Both ends of the pair of a container.
-struct Pair {
+struct ContainerPair {
     host: Link,
     guest: Link,
 }
 
-impl Pair {
-    /// Finds the existing pair of a container through the host end, because a container may rename its own end or give
-    /// that name to another interface.
+impl ContainerPair {
+    /// Finds the existing pair of a container through the host end, because a container may rename
+    /// its own end or give that name to another interface.
     async fn find(nl: &Netlink, guest: &Netlink, port: &str) -> Result<Option<Self>, NetError> {
         let Some(host) = nl.find_link(port).await? else {
             return Ok(None);
@@ -175,8 +184,9 @@ impl Pair {
     }
 }
 
-/// Creates the pair, with the container end in its namespace under its final name. The host end counts as unfinished until
-/// it is configured, so that nothing else brings it up, and the daemon after a crash deletes it.
+/// Creates the pair, with the container end in its namespace under its final name. The host end
+/// counts as unfinished until it is configured, so that nothing else brings it up, and the daemon
+/// after a crash deletes it.
 async fn create_pair(
     nl: &Netlink,
     request: &AttachRequest<'_>,
@@ -200,13 +210,14 @@ async fn create_pair(
     .await
 }
 
-/// Configures both ends of the pair and adds the missing addresses and routes. `created`: whether the pair is new.
+/// Configures both ends of the pair and adds the missing addresses and routes. `created`: whether
+/// the pair is new.
 async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     nl: &Netlink,
     guest: &Netlink,
     request: &AttachRequest<'_>,
     bridge: &Link,
-    Pair { host, guest: link }: &Pair,
+    ContainerPair { host, guest: link }: &ContainerPair,
     created: bool,
     admit: impl FnOnce(Link) -> F,
 ) -> Result<(), E> {
@@ -245,9 +256,10 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     }
 
     let identity = match &known {
-        // Addresses that are neither stored nor requested were added by the container itself, and are not permitted.
+        // Addresses that are neither stored nor requested were added by the container itself, and
+        // are not permitted.
         Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
-        None => Identity::new(
+        None => PortIdentity::new(
             link.mac.unwrap_or_default(),
             current.iter().map(IpNetwork::ip),
         )
@@ -256,7 +268,8 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     let identity = identity.allowing(request.sources.clone());
     current.retain(|address| identity.has(address.ip()));
 
-    // An interface without a stored identity, as Weave Net leaves it, gets one only with a new address or source.
+    // An interface without a stored identity, as Weave Net leaves it, gets one only with a new
+    // address or source.
     let is_unrestricted =
         known.is_none() && !created && added.is_empty() && request.sources == Sources::None;
     if !is_unrestricted && known.as_ref() != Some(&identity) {
@@ -283,7 +296,8 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
 
     if !added.is_empty() {
         if created {
-            // The bridge drops the announcement as long as the new port is not in the state "forwarding".
+            // The bridge drops the announcement as long as the new port is not in the state
+            // "forwarding".
             wait_until(|| async {
                 Ok(nl
                     .link(&host.name)
@@ -300,7 +314,8 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     if created {
         add_routes(guest, link, &request.interface.routes, &added).await?;
 
-        // The kernel activates IPv6 addresses in the background, and drops packets to them until then.
+        // The kernel activates IPv6 addresses in the background, and drops packets to them until
+        // then.
         for address in added.iter().filter(|address| address.is_ipv6()) {
             wait_until(|| async { Ok(underlay::is_local(guest, address.ip()).await) }).await?;
         }
@@ -346,7 +361,8 @@ async fn apply_kernel_settings(
     guest: &Netlink,
     link: &Link,
 ) -> Result<(), NetError> {
-    // The host end needs no IPv6. Its address and routes would make each further interface slower to add.
+    // The host end needs no IPv6. Its address and routes would make each further interface slower
+    // to add.
     let directory = format!("net/ipv6/conf/{}", host.name);
     let of_host = vec![
         (format!("{directory}/accept_ra"), "0"),
@@ -360,18 +376,21 @@ async fn apply_kernel_settings(
     pair::limit_packet_size(guest, link).await
 }
 
-/// Gives a pair that Weave Net has made the settings of a new one. `ns` is the network namespace of its container.
+/// Gives a pair that Weave Net has made the settings of a new one. `ns` is the network namespace of
+/// its container.
 ///
 /// # Errors
-/// [`NetError::NotAttached`] if the container doesn't have its end. Also fails if the kernel refuses a setting.
+/// [`NetError::NotAttached`] if the container doesn't have its end. Also fails if the kernel
+/// refuses a setting.
 pub async fn update_inherited_pair(nl: &Netlink, port: &Link, ns: &Netns) -> Result<(), NetError> {
     let guest = Netlink::open(ns).await?;
-    let found = Pair::find(nl, &guest, &port.name).await?;
+    let found = ContainerPair::find(nl, &guest, &port.name).await?;
     let pair = found.ok_or(NetError::NotAttached)?;
 
     apply_kernel_settings(nl, &pair.host, &guest, &pair.guest).await?;
 
-    // Weave Net turns the offload off unless it has Open vSwitch, which makes the container several times slower.
+    // Weave Net turns the offload off unless it has Open vSwitch, which makes the container several
+    // times slower.
     let name = pair.guest.name;
     let enabled = ns
         .run(move || driver::set_checksum_offload(&name, true))

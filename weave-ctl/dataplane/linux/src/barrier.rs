@@ -1,13 +1,15 @@
-//! Filter that keeps the weave network out of a host whose firewall rules are gone (control.md 7.4).
+//! Filter that keeps the weave network out of a host whose firewall rules are gone (control.md
+//! 7.4).
 //!
-//! `nft flush ruleset` deletes the rules of [`super::gateway`], and many firewalls run that command at each reload. This
-//! filter is at the bridge's tc ingress, which sees only the frames that go up to the host. It passes what `expose` has
-//! opened. Any other frame passes only with a mark, which nftables sets just before, and which shows that the rules are
-//! there to judge it.
+//! `nft flush ruleset` deletes the rules of [`super::gateway`], and many firewalls run that command
+//! at each reload. This filter is at the bridge's tc ingress, which sees only the frames that go up
+//! to the host. It passes what `expose` has opened. Any other frame passes only with a mark, which
+//! nftables sets just before, and which shows that the rules are there to judge it.
 //!
-//! The rules that judge a frame also remove its mark. A third table drops what still has one, so the host stays closed if
-//! `ip` or `ip6` is flushed. That table may be flushed too, so the marking also gives the packet a multicast source, which the
-//! kernel refuses, and only the third table puts the real one back.
+//! The rules that judge a frame also remove its mark. A third table drops what still has one, so
+//! the host stays closed if `ip` or `ip6` is flushed. That table may be flushed too, so the marking
+//! also gives the packet a multicast source, which the kernel refuses, and only the third table
+//! puts the real one back.
 //!
 //! The filter is classic BPF, so it also works where the system call `bpf` is forbidden.
 
@@ -21,11 +23,11 @@ use weave_types::address::IpNetwork;
 use super::classic_bpf::{
     self, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_equal, if_source, statement,
 };
-use super::expose::Exposed;
+use super::expose::ExposedAddress;
 use super::filter::ingress_filter;
-use super::firewall::managed::Tables;
+use super::firewall::managed::NftTables;
 use super::firewall::nft;
-use super::gateway::{self, Bridges, Use};
+use super::gateway::{self, GatewayBridges, Use};
 use super::{NetError, Netlink, bridge, migration, openvswitch, plugin_pair};
 use crate::TcDirection;
 
@@ -37,10 +39,11 @@ const MAX_INSTRUCTIONS: usize = 4096;
 
 /// Mark for a frame that has no other. The first IP hook removes it.
 pub(crate) const MARK: u32 = 0x4000_0040;
-/// Source address that stands in for [`MARK`] on a frame that already has a mark. Nobody can forge it, because a bridge
-/// drops frames whose source has the group bit.
+/// Source address that stands in for [`MARK`] on a frame that already has a mark. Nobody can forge
+/// it, because a bridge drops frames whose source has the group bit.
 pub(crate) const GROUP_SOURCE: &str = "01:00:00:00:00:00";
-/// Bytes of a frame in the notation of nftables: the first and the last of the Ethernet source, and the first of the IP source.
+/// Bytes of a frame in the notation of nftables: the first and the last of the Ethernet source, and
+/// the first of the IP source.
 const GROUP_BYTE: &str = "@ll,48,8";
 const STASH: &str = "@ll,88,8";
 const IPV4_FIRST_BYTE: &str = "@nh,96,8";
@@ -52,38 +55,41 @@ pub(crate) const MARKING_TABLE: (&str, &str) = ("bridge", gateway::TABLE);
 /// Family and name of the table that drops the packets from which no rule has removed the mark.
 pub(crate) const BACKSTOP_TABLE: (&str, &str) = ("inet", "weave-backstop");
 /// The tables of [`marking_script`].
-pub const MARKING: Tables = Tables::new(&[MARKING_TABLE, BACKSTOP_TABLE]);
+pub const MARKING: NftTables = NftTables::new(&[MARKING_TABLE, BACKSTOP_TABLE]);
 /// Priority of the chains that remove the mark.
 pub(crate) const UNMARKING_PRIORITY: i32 = -500;
 
 /// Whether [`marking_script`] works on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Marking {
+pub enum MarkingSupport {
     Supported,
     /// The filter can only close the IP families in which the bridge has no address.
     Unsupported,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum BarrierVerdict {
     Pass,
     PassIfMarked,
     Drop,
 }
 
 /// Returns source networks with their verdicts. The first match decides.
-fn sources(bridges: &Bridges, exposed: &[Exposed]) -> Vec<(IpNetwork, Verdict)> {
+fn sources(
+    bridges: &GatewayBridges,
+    exposed: &[ExposedAddress],
+) -> Vec<(IpNetwork, BarrierVerdict)> {
     let mut sources = Vec::new();
     for subnet in gateway::subnets(exposed) {
         let verdict = match subnet.access {
-            Use::Expose => Verdict::Pass,
-            Use::Service | Use::Gateway => Verdict::PassIfMarked,
+            Use::Expose => BarrierVerdict::Pass,
+            Use::Service | Use::Gateway => BarrierVerdict::PassIfMarked,
         };
         sources.push((subnet.network, verdict));
     }
 
     for network in bridges.overlay_sources(exposed.iter().flat_map(|address| &address.named)) {
-        sources.push((network, Verdict::PassIfMarked));
+        sources.push((network, BarrierVerdict::PassIfMarked));
     }
     sources
 }
@@ -96,12 +102,12 @@ pub enum SourceHiding {
     Off,
 }
 
-/// Returns the script that replaces the rules which mark frames for the filter; `None` if no rules are needed. It fails on a
-/// kernel without the bridge family of nftables.
+/// Returns the script that replaces the rules which mark frames for the filter; `None` if no rules
+/// are needed. It fails on a kernel without the bridge family of nftables.
 #[must_use]
 pub fn marking_script(
-    bridges: &Bridges,
-    exposed: &[Exposed],
+    bridges: &GatewayBridges,
+    exposed: &[ExposedAddress],
     hiding: SourceHiding,
 ) -> Option<String> {
     if exposed.is_empty() {
@@ -134,7 +140,7 @@ pub fn marking_script(
     // Not every kernel can match the name of the bridge here.
     for (network, verdict) in sources(bridges, exposed) {
         let ip = nft::family(network.is_ipv6());
-        if verdict == Verdict::Pass {
+        if verdict == BarrierVerdict::Pass {
             let _ = writeln!(script, "{ip} saddr {network} return");
         } else if exposed
             .iter()
@@ -147,9 +153,11 @@ pub fn marking_script(
     Some(script + "}\n}\n")
 }
 
-/// Returns the rules that move the first byte of the source address to [`STASH`], and put that of a multicast address in its place.
+/// Returns the rules that move the first byte of the source address to [`STASH`], and put that of a
+/// multicast address in its place.
 fn hiding_rules() -> String {
-    // The chain also sees other bridges, where nothing would restore the address. So it goes by the names of weave's ports.
+    // The chain also sees other bridges, where nothing would restore the address. So it goes by the
+    // names of weave's ports.
     let ports = [
         bridge::HOST_END,
         plugin_pair::HOST_END,
@@ -169,7 +177,8 @@ fn hiding_rules() -> String {
     )
 }
 
-/// Returns the chains that undo [`hiding_rules`], before the kernel or any other table looks at the address.
+/// Returns the chains that undo [`hiding_rules`], before the kernel or any other table looks at the
+/// address.
 fn revealing_chains(bridge: &str) -> String {
     format!(
         "chain reveal {{
@@ -217,9 +226,9 @@ fn backstop_script(bridge: &str, hiding: SourceHiding) -> String {
 /// If the bridge is missing, or the kernel lacks `cls_bpf`.
 pub async fn apply(
     nl: &Netlink,
-    bridges: &Bridges,
-    exposed: &[Exposed],
-    marking: Marking,
+    bridges: &GatewayBridges,
+    exposed: &[ExposedAddress],
+    marking: MarkingSupport,
 ) -> Result<(), NetError> {
     let bridge = &bridges.weave;
     let mut program = program(bridges, exposed, marking);
@@ -228,7 +237,7 @@ pub async fn apply(
             %bridge,
             "the bridge has too many subnets for its filter: a flush of the firewall would open this host to them"
         );
-        program = self::program(bridges, exposed, Marking::Unsupported);
+        program = self::program(bridges, exposed, MarkingSupport::Unsupported);
     }
 
     let link = nl.link(bridge).await?;
@@ -270,7 +279,7 @@ pub async fn remove(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     .await
 }
 
-impl Verdict {
+impl BarrierVerdict {
     /// Returns the program for a frame without a mark.
     fn program(self) -> Program {
         match self {
@@ -280,32 +289,37 @@ impl Verdict {
     }
 }
 
-/// Returns a program that passes marked frames. Their source addresses are hidden, and have been checked by the marking.
+/// Returns a program that passes marked frames. Their source addresses are hidden, and have been
+/// checked by the marking.
 fn pass_if_marked() -> Program {
     [
         if_equal(
             SKF_AD_OFF + SKF_AD_MARK,
             !0,
             MARK.cast_signed(),
-            Verdict::Pass.program(),
+            BarrierVerdict::Pass.program(),
         ),
         if_equal(
             ETHERNET_SOURCE,
             GROUP_BIT,
             GROUP_BIT,
-            Verdict::Pass.program(),
+            BarrierVerdict::Pass.program(),
         ),
     ]
     .concat()
 }
 
 /// Returns the program for one IP family, in which the bridge has these addresses.
-fn family_program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program {
+fn family_program(
+    bridges: &GatewayBridges,
+    exposed: &[ExposedAddress],
+    marking: MarkingSupport,
+) -> Program {
     let Some(first) = exposed.first() else {
-        return Verdict::Drop.program();
+        return BarrierVerdict::Drop.program();
     };
-    if marking == Marking::Unsupported {
-        return Verdict::Pass.program();
+    if marking == MarkingSupport::Unsupported {
+        return BarrierVerdict::Pass.program();
     }
 
     let mut program = pass_if_marked();
@@ -320,9 +334,9 @@ fn family_program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> P
         .iter()
         .any(|address| address.access() == Some(Use::Expose));
     let others = if is_exposed {
-        Verdict::Pass
+        BarrierVerdict::Pass
     } else {
-        Verdict::Drop
+        BarrierVerdict::Drop
     };
     [program, others.program()].concat()
 }
@@ -332,16 +346,21 @@ fn if_protocol(ether_type: i32, body: Program) -> Program {
     if_equal(SKF_AD_OFF + SKF_AD_PROTOCOL, 0xffff, ether_type, body)
 }
 
-fn program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program {
+fn program(
+    bridges: &GatewayBridges,
+    exposed: &[ExposedAddress],
+    marking: MarkingSupport,
+) -> Program {
     let (ipv4, ipv6): (Vec<_>, Vec<_>) = exposed
         .iter()
         .cloned()
         .partition(|address| address.cidr.is_ipv4());
 
     let untagged = [
-        // The kernel removes any number of tags with the ID 0 after this filter, so a second tag could hide the family.
-        if_protocol(libc::ETH_P_8021Q, Verdict::Drop.program()),
-        if_protocol(libc::ETH_P_8021AD, Verdict::Drop.program()),
+        // The kernel removes any number of tags with the ID 0 after this filter, so a second tag
+        // could hide the family.
+        if_protocol(libc::ETH_P_8021Q, BarrierVerdict::Drop.program()),
+        if_protocol(libc::ETH_P_8021AD, BarrierVerdict::Drop.program()),
         if_protocol(libc::ETH_P_IP, family_program(bridges, &ipv4, marking)),
         if_protocol(libc::ETH_P_IPV6, family_program(bridges, &ipv6, marking)),
     ];
@@ -353,5 +372,5 @@ fn program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program 
         0,
         untagged.concat(),
     );
-    [filter, Verdict::Pass.program()].concat()
+    [filter, BarrierVerdict::Pass.program()].concat()
 }

@@ -1,7 +1,8 @@
-//! Bridge `weave` and its ports: VXLAN devices and the TAP device of the overlay, veth pairs of containers (wire.md 9.2
-//! to 9.4).
+//! Bridge `weave` and its ports: VXLAN devices and the TAP device of the overlay, veth pairs of
+//! containers (wire.md 9.2 to 9.4).
 //!
-//! The `ensure` functions create a device or bring an existing one back to the right settings, so they serve both the start and later repairs. [`delete_all`] removes the devices again.
+//! The `ensure` functions create a device or bring an existing one back to the right settings, so
+//! they serve both the start and later repairs. [`delete_all`] removes the devices again.
 
 use netlink_packet_route::link::{BridgeStpState, InfoKind, InfoVxlan, LinkAttribute};
 use netlink_packet_route::neighbour::{
@@ -16,8 +17,8 @@ use super::link::{Link, Vxlan, check_name};
 use super::openvswitch::devices;
 use super::{Mac, NetError, Netlink, bandwidth, ipv6, plugin_pair};
 
-/// Name of the TAP device of sleeve (the userspace overlay), a port of the bridge. The prefix makes `weave reset` of
-/// Weave Net remove the device.
+/// Name of the TAP device of sleeve (the userspace overlay), a port of the bridge. The prefix makes
+/// `weave reset` of Weave Net remove the device.
 pub const TAP: &str = "vethwe-sleeve";
 /// Overlay MTU of Weave Net, in bytes, independent of the underlay (wire.md 8.10).
 pub const WEAVE_NET_MTU: u32 = 1376;
@@ -33,7 +34,8 @@ pub(crate) const WEAVE_NET_DATAPATH: &str = "datapath";
 pub(crate) const MAX_MTU: u32 = 65535;
 /// Size of the outer IPv6, UDP and VXLAN headers and the inner Ethernet header, in bytes.
 const VXLAN_OVERHEAD: u32 = 70;
-/// Minimum MTU of a bridge port, in bytes. The size limit of the overlay is applied per packet, not by the MTU.
+/// Minimum MTU of a bridge port, in bytes. The size limit of the overlay is applied per packet, not
+/// by the MTU.
 pub(crate) const MIN_PORT_MTU: u32 = MAX_MTU - VXLAN_OVERHEAD;
 
 /// Role of a VXLAN device in the bridge.
@@ -67,7 +69,8 @@ pub struct BridgeConfig {
 /// Creates or reconfigures the bridge. An existing bridge keeps its addresses and ports.
 ///
 /// # Errors
-/// If the name is invalid or belongs to a device that is not a Linux bridge, or the kernel refuses a setting.
+/// If the name is invalid or belongs to a device that is not a Linux bridge, or the kernel refuses
+/// a setting.
 pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetError> {
     let name = &config.name;
     if nl.find_link(name).await?.is_none() {
@@ -81,8 +84,8 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
     let bridge = nl.link(name).await?;
     check_kind(&bridge)?;
 
-    // Multicast snooping would not flood to the overlay port, which joins no group.
-    // The message has no name: Linux before 6.2 refuses changes that contain a name while the device is up.
+    // Multicast snooping would not flood to the overlay port, which joins no group. The message has
+    // no name: Linux before 6.2 refuses changes that contain a name while the device is up.
     let options = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
         .index(bridge.index)
         .stp_state(BridgeStpState::Disabled)
@@ -101,12 +104,12 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
     nl.link(name).await
 }
 
-/// Returns the type of a bridge in Weave Net's terms (control.md 7.1), derived from its devices, so that no daemon is
-/// needed. `None` if the bridge does not exist.
+/// Returns the type of a bridge in Weave Net's terms (control.md 7.1), derived from its devices, so
+/// that no daemon is needed. `None` if the bridge does not exist.
 ///
 /// # Errors
-/// [`NetError::WrongKind`] if the device is not a bridge. Also fails if the name is invalid or the devices
-/// cannot be listed.
+/// [`NetError::WrongKind`] if the device is not a bridge. Also fails if the name is invalid or the
+/// devices cannot be listed.
 pub async fn kind(nl: &Netlink, name: &str) -> Result<Option<&'static str>, NetError> {
     let Some(bridge) = nl.find_link(name).await? else {
         return Ok(None);
@@ -148,7 +151,8 @@ pub async fn apply_sysctls(nl: &Netlink, name: &str) -> Result<(), NetError> {
     nl.ns().sysctl(settings).await
 }
 
-/// Returns the sysctl settings that the bridge and the interfaces of containers share (wire.md 9.4).
+/// Returns the sysctl settings that the bridge and the interfaces of containers share (wire.md
+/// 9.4).
 pub(crate) fn sysctls(name: &str) -> Vec<(String, &'static str)> {
     vec![
         (format!("net/ipv6/conf/{name}/accept_ra"), "0"),
@@ -178,7 +182,8 @@ pub struct PortFlags {
     pub flood: bool,
 }
 
-/// Adds an overlay device (VXLAN, or the TAP device of sleeve) to the bridge and sets the device up.
+/// Adds an overlay device (VXLAN, or the TAP device of sleeve) to the bridge and sets the device
+/// up.
 ///
 /// # Errors
 /// If the device or the bridge is gone, or the kernel refuses a port setting.
@@ -190,8 +195,8 @@ pub async fn add_overlay_port(
 ) -> Result<Link, NetError> {
     set_max_mtu(nl, link).await?;
     if link.master != Some(bridge.index) {
-        // Until the port is isolated, the bridge would flood the frames of other hosts to it, and their senders would be learnt
-        // as local.
+        // Until the port is isolated, the bridge would flood the frames of other hosts to it, and
+        // their senders would be learnt as local.
         nl.set_down(link).await?;
     }
     add_port(nl, link, bridge).await?;
@@ -228,15 +233,16 @@ pub(crate) async fn set_max_mtu(nl: &Netlink, link: &Link) -> Result<(), NetErro
     }
 }
 
-/// Creates the VXLAN device `name` and adds it to the bridge. An existing device is kept, or replaced if it has other
-/// settings. The device takes the tunnel key from packet metadata: BPF or tc sets the key and requests a zero UDP
-/// checksum. The device receives such packets also over IPv6.
+/// Creates the VXLAN device `name` and adds it to the bridge. An existing device is kept, or
+/// replaced if it has other settings. The device takes the tunnel key from packet metadata: BPF or
+/// tc sets the key and requests a zero UDP checksum. The device receives such packets also over
+/// IPv6.
 ///
 /// Only one device may be the main one, otherwise flooded frames would be sent twice.
 ///
 /// # Errors
-/// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or configure a
-/// device.
+/// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or
+/// configure a device.
 pub async fn ensure_vxlan(
     nl: &Netlink,
     name: &str,
@@ -251,7 +257,8 @@ pub async fn ensure_vxlan(
     ensure_vxlan_for(nl, name, port, bridge, Some(flags)).await
 }
 
-/// As [`ensure_vxlan`]. Without `flags`, `bridge` is a datapath of Open vSwitch, to which the caller adds the device.
+/// As [`ensure_vxlan`]. Without `flags`, `bridge` is a datapath of Open vSwitch, to which the
+/// caller adds the device.
 pub(crate) async fn ensure_vxlan_for(
     nl: &Netlink,
     name: &str,
@@ -357,7 +364,8 @@ pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
         .await
 }
 
-/// Removes the host end of a container interface from its bridge and adds it again with the correct port options.
+/// Removes the host end of a container interface from its bridge and adds it again with the correct
+/// port options.
 ///
 /// `hairpin`: whether the bridge may send frames of the container back to it.
 ///
@@ -383,8 +391,8 @@ pub(crate) async fn set_hairpin(nl: &Netlink, port: &Link, hairpin: bool) -> Res
     nl.change_link(&action, options).await
 }
 
-/// Gives the bridge a permanent entry for the MAC address behind a port, and stops flooding unicast to that port. `None`
-/// undoes both. `earlier` is the address of the last call.
+/// Gives the bridge a permanent entry for the MAC address behind a port, and stops flooding unicast
+/// to that port. `None` undoes both. `earlier` is the address of the last call.
 ///
 /// # Errors
 /// If the kernel refuses the new entry or the port setting.
@@ -426,7 +434,8 @@ fn permanent_entry(port: &Link, mac: Mac) -> NeighbourMessage {
     message
 }
 
-/// Removes the VXLAN devices of the bridge. Without their BPF programs these devices would only drop frames.
+/// Removes the VXLAN devices of the bridge. Without their BPF programs these devices would only
+/// drop frames.
 ///
 /// # Errors
 /// If the devices cannot be listed, or one cannot be deleted.
@@ -439,9 +448,9 @@ pub async fn delete_vxlans(nl: &Netlink, bridge: &Link) -> Result<(), NetError> 
     Ok(())
 }
 
-/// Removes all devices of weave (control.md 8.5): the Open vSwitch datapath, overlay ports, ports named `vethwe…`, host
-/// ends without a bridge, the devices of bandwidth limits, and the bridge itself. Returns the names of the removed
-/// devices, except for the datapath and its VXLAN devices.
+/// Removes all devices of weave (control.md 8.5): the Open vSwitch datapath, overlay ports, ports
+/// named `vethwe…`, host ends without a bridge, the devices of bandwidth limits, and the bridge
+/// itself. Returns the names of the removed devices, except for the datapath and its VXLAN devices.
 ///
 /// # Errors
 /// If devices cannot be removed. The other devices are removed nevertheless.
@@ -484,11 +493,12 @@ fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
         || bandwidth::is_ifb(link)
 }
 
-/// Returns the Ethernet address and the IPv4 addresses of the bridge, for the `weave:expose` line of `weave ps` (cli.md
-/// 4.14).
+/// Returns the Ethernet address and the IPv4 addresses of the bridge, for the `weave:expose` line
+/// of `weave ps` (cli.md 4.14).
 ///
 /// # Errors
-/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
+/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be
+/// read.
 pub async fn exposed(
     nl: &Netlink,
     bridge: &str,
@@ -621,7 +631,7 @@ mod tests {
         let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         ip(nl.ns(), "link add tap0 up type veth peer name other").await;
-        let mut changes = crate::watch::Watcher::open(nl.ns()).await.unwrap();
+        let mut changes = crate::watch::KernelWatcher::open(nl.ns()).await.unwrap();
         let flags = PortFlags {
             isolated: true,
             flood: false,
@@ -629,7 +639,7 @@ mod tests {
         let tap = nl.link("tap0").await.unwrap();
         add_overlay_port(&nl, &tap, &bridge, flags).await.unwrap();
         loop {
-            if let crate::watch::Change::Link(link) = changes.next().await.unwrap()
+            if let crate::watch::KernelChange::Link(link) = changes.next().await.unwrap()
                 && link.up
                 && let Some(port) = link.port
             {

@@ -1,5 +1,6 @@
-//! Detects changes that other programs have made to the bridge and its ports. Pure functions: the input is the state of
-//! a device, the output a description of the fault that is logged after the name of the device.
+//! Detects changes that other programs have made to the bridge and its ports. Pure functions: the
+//! input is the state of a device, the output a description of the fault that is logged after the
+//! name of the device.
 
 use super::bridge::{BridgeConfig, MIN_PORT_MTU, PortFlags};
 use super::ipv6;
@@ -43,8 +44,8 @@ pub fn bridge_fault(wanted: &BridgeConfig, found: Option<&Link>) -> Option<&'sta
     ])
 }
 
-/// Returns the first fault of a bridge port, if any. `flags`: expected options of an overlay port; `None` for the port
-/// of a container.
+/// Returns the first fault of a bridge port, if any. `flags`: expected options of an overlay port;
+/// `None` for the port of a container.
 #[must_use]
 pub fn port_fault(
     found: Option<&Link>,

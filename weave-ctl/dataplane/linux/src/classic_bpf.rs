@@ -81,7 +81,8 @@ fn words(address: IpAddr) -> Vec<i32> {
     }
 }
 
-/// Returns a program that runs `body` if the frame has `bytes` at `offset`. Reads nothing behind them.
+/// Returns a program that runs `body` if the frame has `bytes` at `offset`. Reads nothing behind
+/// them.
 pub(crate) fn if_bytes(offset: i32, bytes: &[u8], mut body: Program) -> Program {
     let mut end = offset;
     for chunk in bytes.chunks(4) {

@@ -27,26 +27,26 @@ type SocketId = [u8; 48];
 
 /// Connected socket.
 #[derive(Clone, Copy, Debug)]
-pub struct Connection {
+pub struct SocketConnection {
     /// Number of the IP protocol.
     pub protocol: u8,
     /// Address and port of the socket.
     pub local: SocketAddr,
     /// Address and port of the other end.
     pub remote: SocketAddr,
-    /// Whether the remote end opened the connection. If the TCP counters are inconclusive, this is assumed if the local
-    /// port has a listener, or if only the remote port is ephemeral.
+    /// Whether the remote end opened the connection. If the TCP counters are inconclusive, this is
+    /// assumed if the local port has a listener, or if only the remote port is ephemeral.
     pub is_accepted: bool,
     family: u8,
     id: SocketId,
 }
 
-/// Aborts connections in the namespace of the calling thread. Their processes get `ECONNABORTED`, and the remote ends of
-/// TCP connections get a reset.
+/// Aborts connections in the namespace of the calling thread. Their processes get `ECONNABORTED`,
+/// and the remote ends of TCP connections get a reset.
 ///
 /// # Errors
 /// `EOPNOTSUPP` if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
-pub fn abort(connections: &[Connection]) -> io::Result<()> {
+pub fn abort(connections: &[SocketConnection]) -> io::Result<()> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
     connections.iter().try_for_each(|connection| {
         let request = (SOCK_DESTROY, NLM_F_ACK);
@@ -61,8 +61,8 @@ pub fn abort(connections: &[Connection]) -> io::Result<()> {
     })
 }
 
-/// Returns the number of TCP and UDP sockets and of tracked flows in the namespace of the calling thread, without listing them.
-/// A counter that this kernel lacks adds nothing.
+/// Returns the number of TCP and UDP sockets and of tracked flows in the namespace of the calling
+/// thread, without listing them. A counter that this kernel lacks adds nothing.
 #[must_use]
 pub fn count() -> usize {
     let statistics = read_or_empty("/proc/thread-self/net/sockstat")
@@ -72,7 +72,8 @@ pub fn count() -> usize {
         .parse()
         .unwrap_or(0);
 
-    // Such a line is "TCP: inuse 4 orphan 0 tw 2 alloc 9 mem 1". The other numbers are those of all namespaces.
+    // Such a line is "TCP: inuse 4 orphan 0 tw 2 alloc 9 mem 1". The other numbers are those of all
+    // namespaces.
     for line in statistics
         .lines()
         .filter(|line| line.starts_with("TCP") || line.starts_with("UDP"))
@@ -96,7 +97,7 @@ fn read_or_empty(path: &str) -> String {
 ///
 /// # Errors
 /// If the kernel refuses.
-pub fn list() -> io::Result<Vec<Connection>> {
+pub fn list() -> io::Result<Vec<SocketConnection>> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
     let range: Vec<u16> = range.split_whitespace().flat_map(str::parse).collect();
@@ -121,7 +122,7 @@ pub fn list() -> io::Result<Vec<Connection>> {
             let looks_accepted = listeners.contains(&local.port())
                 || (!has_client_port && remote.port() >= FIRST_CLIENT_PORT);
             let is_accepted = is_accepted.unwrap_or(looks_accepted);
-            connections.push(Connection {
+            connections.push(SocketConnection {
                 protocol,
                 local,
                 remote,
@@ -158,9 +159,9 @@ fn u64_field(bytes: &[u8], at: usize) -> Option<i128> {
     field(bytes, at).map(u64::from_ne_bytes).map(i128::from)
 }
 
-/// Reads from a `struct inet_diag_msg` whether the remote end opened a TCP connection. The kernel has no flag for this,
-/// but only the end that connected counts its SYN among the acknowledged bytes. `None` if the counters are
-/// inconclusive.
+/// Reads from a `struct inet_diag_msg` whether the remote end opened a TCP connection. The kernel
+/// has no flag for this, but only the end that connected counts its SYN among the acknowledged
+/// bytes. `None` if the counters are inconclusive.
 fn is_accepted(message: &[u8]) -> Option<bool> {
     // The attributes follow the 72 bytes of the structure.
     let info = raw_netlink::find(message.get(72..)?, INET_DIAG_INFO)?;
@@ -186,7 +187,8 @@ fn is_accepted(message: &[u8]) -> Option<bool> {
     }
 }
 
-/// Sends a `struct inet_diag_req_v2`, and returns the sockets in the response, each with [`is_accepted`].
+/// Sends a `struct inet_diag_req_v2`, and returns the sockets in the response, each with
+/// [`is_accepted`].
 fn exchange(
     socket: &netlink_sys::Socket,
     (kind, flags): (u16, u16),

@@ -1,4 +1,5 @@
-//! Resolves a container argument such as `netns:NAME` or `pid:N` to a network namespace (cli.md 4.8).
+//! Resolves a container argument such as `netns:NAME` or `pid:N` to a network namespace (cli.md
+//! 4.8).
 
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
@@ -12,10 +13,11 @@ use super::{NetError, Netns, namespaces};
 /// Container, or any other network namespace, that can be attached.
 #[derive(Clone, Debug)]
 pub struct Container {
-    /// Identifier for IPAM and DNS: the full Docker ID, `netns:NAME`, `netns:/path`, or `netns-INODE` for a namespace
-    /// without a name.
+    /// Identifier for IPAM and DNS: the full Docker ID, `netns:NAME`, `netns:/path`, or
+    /// `netns-INODE` for a namespace without a name.
     pub id: String,
-    /// Name in the output of `weave ps`: the given Docker name or ID, truncated to 12 characters; other forms as given.
+    /// Name in the output of `weave ps`: the given Docker name or ID, truncated to 12 characters;
+    /// other forms as given.
     pub display: String,
     /// File that names the network namespace.
     pub path: String,
@@ -26,7 +28,8 @@ pub struct Container {
 }
 
 impl Container {
-    /// Returns the content of a file in the container's `/etc`, or of the one that `ip netns exec` would mount there.
+    /// Returns the content of a file in the container's `/etc`, or of the one that `ip netns exec`
+    /// would mount there.
     ///
     /// # Errors
     /// If that is not a regular file.
@@ -81,8 +84,8 @@ impl Container {
         }
     }
 
-    /// Returns the name for the host end of a new interface. It ends with the process ID, as in Weave Net, or with seven
-    /// digits that are constant during the lifetime of the namespace.
+    /// Returns the name for the host end of a new interface. It ends with the process ID, as in
+    /// Weave Net, or with seven digits that are constant during the lifetime of the namespace.
     #[must_use]
     pub fn port(&self) -> String {
         let suffix = match self.pid {
@@ -101,8 +104,8 @@ impl Container {
     }
 }
 
-/// Resolves `netns:NAME`, `netns:/path` or `pid:N`. Returns `None` for any other text, which may be a name known to a
-/// container engine.
+/// Resolves `netns:NAME`, `netns:/path` or `pid:N`. Returns `None` for any other text, which may be
+/// a name known to a container engine.
 ///
 /// # Errors
 /// If the text has one of these prefixes, but names no accessible namespace or process.
@@ -158,8 +161,8 @@ fn from_netns(text: &str, name: &str) -> Result<Container, NetError> {
     })
 }
 
-/// Returns the identifier for a namespace name or path. The path of a named namespace gives the same identifier as the
-/// name, so that both spellings have one owner in IPAM.
+/// Returns the identifier for a namespace name or path. The path of a named namespace gives the
+/// same identifier as the name, so that both spellings have one owner in IPAM.
 #[must_use]
 pub fn netns_id_text(name: &str) -> String {
     let dir_and_name = Path::new(name).parent().zip(Path::new(name).file_name());

@@ -1,5 +1,5 @@
-//! Reads and writes host files that are bind-mounted into a container. Such files must be changed in place: a container
-//! does not see a new file of the same name.
+//! Reads and writes host files that are bind-mounted into a container. Such files must be changed
+//! in place: a container does not see a new file of the same name.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -36,7 +36,8 @@ pub(super) fn write(path: &Path, text: &str) -> io::Result<Metadata> {
     file.metadata()
 }
 
-/// Opens a regular file and follows no symbolic link, as other users may be able to write to the directory.
+/// Opens a regular file and follows no symbolic link, as other users may be able to write to the
+/// directory.
 fn open(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     let file = options
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)

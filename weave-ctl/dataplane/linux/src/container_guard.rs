@@ -1,10 +1,11 @@
-//! The nftables table `inet weave-guard` inside a container with rules. It closes the two ways out that no filter at a port
-//! can (control.md 6.9):
+//! The nftables table `inet weave-guard` inside a container with rules. It closes the two ways out
+//! that no filter at a port can (control.md 6.9):
 //!
 //! - An interface that a runtime adds later has no filter until the daemon has seen it.
 //! - Docker's DNS server listens inside the container, but may send its queries from the host.
 //!
-//! The table has no owner, so it needs no daemon. The messages are built here because a container's start waits for them.
+//! The table has no owner, so it needs no daemon. The messages are built here because a container's
+//! start waits for them.
 
 use std::collections::BTreeSet;
 use weave_types::EMBEDDED_DNS;
@@ -14,7 +15,7 @@ use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
 use crate::nfnetlink::{
     self, accept, compare, discard, load, message, meta, nested, nfta, number, text,
 };
-use crate::problems::Feature;
+use crate::problems::ContainerFeature;
 use crate::{NetError, Netlink, Netns, namespaces, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
@@ -24,13 +25,13 @@ const MAX_INTERFACES: usize = 100;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
 /// Function of having the table exactly while the container has rules.
-pub const FEATURE: Feature = Feature {
+pub const FEATURE: ContainerFeature = ContainerFeature {
     effect: "interfaces that Docker adds later may be open or closed regardless of network policy",
     advice: "check that the kernel has nftables, and restart the container",
 };
 
 /// Base chain, with the `NFT_META_*` keys of the interface that its packets use.
-struct Chain {
+struct GuardChain {
     name: &'static str,
     hook: u32,
     interface_index: u32,
@@ -38,14 +39,14 @@ struct Chain {
     interface_group: u32,
 }
 
-const PREROUTING: Chain = Chain {
+const PREROUTING: GuardChain = GuardChain {
     name: "prerouting",
     hook: 0,
     interface_index: 4,
     interface_name: 6,
     interface_group: 21,
 };
-const POSTROUTING: Chain = Chain {
+const POSTROUTING: GuardChain = GuardChain {
     name: "postrouting",
     hook: 4,
     interface_index: 5,
@@ -55,16 +56,17 @@ const POSTROUTING: Chain = Chain {
 
 /// Content of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Guard {
+pub struct ContainerGuard {
     /// Indices of the interfaces that may carry packets besides weave's own.
     pub interfaces: BTreeSet<u32>,
     /// Whether unknown interfaces of any name are closed.
     pub is_sandbox: bool,
-    /// Whether Docker's DNS server gets no queries. Those that are redirected to WeaveDNS are not affected.
+    /// Whether Docker's DNS server gets no queries. Those that are redirected to WeaveDNS are not
+    /// affected.
     pub limits_lookups: bool,
 }
 
-impl Guard {
+impl ContainerGuard {
     /// Closes all interfaces except weave's own.
     pub const CLOSED: Self = Self {
         interfaces: BTreeSet::new(),
@@ -133,9 +135,10 @@ impl Guard {
     }
 }
 
-impl Chain {
-    /// Docker 28 announces each IPv6 address from inside the container, and fails the start if that packet is dropped. Like ARP,
-    /// which this table doesn't see, it carries no data of the container's programs.
+impl GuardChain {
+    /// Docker 28 announces each IPv6 address from inside the container, and fails the start if that
+    /// packet is dropped. Like ARP, which this table doesn't see, it carries no data of the
+    /// container's programs.
     fn accept_advertisements(&self) -> Vec<u8> {
         self.rule(vec![
             meta(kernel::META_TRANSPORT),
@@ -208,7 +211,8 @@ pub async fn exists(ns: &Netns) -> bool {
     nft::has_table(ns, "inet", TABLE).await
 }
 
-/// Returns whether a container still has the table although it has lost its last weave interface, and so is cut off.
+/// Returns whether a container still has the table although it has lost its last weave interface,
+/// and so is cut off.
 ///
 /// # Errors
 /// If the kernel does not list the devices.
@@ -272,7 +276,7 @@ mod tests {
         ip(nl.ns(), "link add eth0 up type veth peer name other").await;
         ip(nl.ns(), "link set other up").await;
         ip(nl.ns(), "address add fd00::2/64 dev eth0 nodad").await;
-        Guard::CLOSED.create(nl.ns()).await.unwrap();
+        ContainerGuard::CLOSED.create(nl.ns()).await.unwrap();
 
         for (kind, passes) in [(NEIGHBOUR_ADVERTISEMENT, true), (ECHO_REQUEST, false)] {
             let send = move || {

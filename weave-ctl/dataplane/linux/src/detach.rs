@@ -1,7 +1,7 @@
 //! Removes addresses and interfaces from containers (control.md 4.5).
 //!
-//! Both work through the host end. The container end is not trusted: a container may rename it, move it to another
-//! namespace or change its addresses.
+//! Both work through the host end. The container end is not trusted: a container may rename it,
+//! move it to another namespace or change its addresses.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 
 use weave_types::address::IpNetwork;
 
-use super::identity::Identity;
+use super::identity::PortIdentity;
 use super::link::{Link, ignore_errno};
 use super::{NetError, Netlink, Netns, multicast};
 
@@ -20,8 +20,8 @@ const GROUP: u32 = 0x7765_6176;
 /// Interval at which a deletion is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Removes the addresses `gone` from the interface behind `port`, which may from then on use those of `identity` only.
-/// `ns` is the container's namespace, if it is known.
+/// Removes the addresses `gone` from the interface behind `port`, which may from then on use those
+/// of `identity` only. `ns` is the container's namespace, if it is known.
 ///
 /// # Errors
 /// If the kernel refuses. The container may then still have the addresses.
@@ -29,7 +29,7 @@ pub async fn remove_addresses(
     nl: &Netlink,
     port: &Link,
     ns: Option<&Netns>,
-    identity: &Identity,
+    identity: &PortIdentity,
     gone: &[IpNetwork],
 ) -> Result<(), NetError> {
     identity.write(nl, port.index).await?;
@@ -57,16 +57,16 @@ pub async fn remove_addresses(
     Ok(())
 }
 
-/// Deletes interfaces. Each deletion waits for RCU grace periods, so those requested at the same time are deleted
-/// together: they get an interface group, which is then deleted.
+/// Deletes interfaces. Each deletion waits for RCU grace periods, so those requested at the same
+/// time are deleted together: they get an interface group, which is then deleted.
 #[derive(Debug)]
-pub struct Deleter {
+pub struct InterfaceDeleter {
     nl: Netlink,
     /// Held during a deletion.
     deletion_lock: Mutex<()>,
 }
 
-impl Deleter {
+impl InterfaceDeleter {
     /// Deletes interfaces in the namespace of `nl`.
     #[must_use]
     pub fn new(nl: Netlink) -> Self {
@@ -95,9 +95,9 @@ impl Deleter {
 
         let mut group = LinkMessage::default();
         group.attributes.push(LinkAttribute::Group(GROUP));
-        // The kernel removes the interfaces at once, but answers only when it has freed their memory, about 20 ms later
-        // (`rcu_barrier`). The request therefore gets its own thread and socket, and this function returns as soon as
-        // the interface is gone.
+        // The kernel removes the interfaces at once, but answers only when it has freed their
+        // memory, about 20 ms later (`rcu_barrier`). The request therefore gets its own thread and
+        // socket, and this function returns as soon as the interface is gone.
         let deletion = self.nl.ns().run_future(async move || {
             let nl = Netlink::current().await?;
             nl.change(&action, Message::DelLink(group)).await
@@ -138,7 +138,7 @@ mod tests {
             )
             .await;
         }
-        let deleter = Deleter::new(nl.clone());
+        let deleter = InterfaceDeleter::new(nl.clone());
         let ports = nl.links().await.unwrap().into_iter();
         let ports = Vec::from_iter(
             ports

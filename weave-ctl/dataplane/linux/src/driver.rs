@@ -1,5 +1,5 @@
-//! Driver name and checksum offload of an interface, through the ioctl of ethtool. In contrast to sysfs, the ioctl uses
-//! the network namespace of the calling thread.
+//! Driver name and checksum offload of an interface, through the ioctl of ethtool. In contrast to
+//! sysfs, the ioctl uses the network namespace of the calling thread.
 
 use std::io;
 use std::net::UdpSocket;
@@ -18,7 +18,7 @@ struct DriverInfo {
 
 /// `struct ethtool_value` of linux/ethtool.h.
 #[repr(C)]
-struct Setting {
+struct EthtoolValue {
     cmd: u32,
     data: u32,
 }
@@ -33,14 +33,15 @@ pub fn driver(interface: &str) -> Option<String> {
         .filter(|name| !name.is_empty())
 }
 
-/// Turns checksum offload on or off. Without it, the kernel completes checksums and segments GSO packets before it passes
-/// frames to the interface. That is slow, but a program that captures frames at the other end of a veth pair needs it.
+/// Turns checksum offload on or off. Without it, the kernel completes checksums and segments GSO
+/// packets before it passes frames to the interface. That is slow, but a program that captures
+/// frames at the other end of a veth pair needs it.
 pub(super) fn set_checksum_offload(interface: &str, is_on: bool) -> io::Result<()> {
-    let mut setting = Setting {
+    let mut setting = EthtoolValue {
         cmd: ETHTOOL_STXCSUM,
         data: is_on.into(),
     };
-    // SAFETY: `Setting` is the structure of this command.
+    // SAFETY: `EthtoolValue` is the structure of this command.
     unsafe { ethtool(interface, &mut setting) }
 }
 
@@ -98,8 +99,8 @@ mod tests {
         let nl = new_host().await;
         ip(nl.ns(), "link add pair0 type veth peer name pair1").await;
         let tx_offload = || {
-            let mut setting = Setting { cmd: 0x16, data: 7 };
-            // SAFETY: `Setting` is the structure of this command, `ETHTOOL_GTXCSUM`.
+            let mut setting = EthtoolValue { cmd: 0x16, data: 7 };
+            // SAFETY: `EthtoolValue` is the structure of this command, `ETHTOOL_GTXCSUM`.
             unsafe { ethtool("pair0", &mut setting) }.unwrap();
             setting.data
         };

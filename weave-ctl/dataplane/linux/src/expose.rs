@@ -1,7 +1,8 @@
-//! Addresses of the bridge, through which the host and containers reach each other (control.md 7.4). Their firewall
-//! rules are in [`super::gateway`].
+//! Addresses of the bridge, through which the host and containers reach each other (control.md
+//! 7.4). Their firewall rules are in [`super::gateway`].
 //!
-//! Each [`Exposed`] address records the uses for which the host needs it, and goes with its last use. This module keeps that list, and puts its addresses and their routes on the bridge.
+//! Each [`ExposedAddress`] address records the uses for which the host needs it, and goes with its
+//! last use. This module keeps that list, and puts its addresses and their routes on the bridge.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -47,8 +48,8 @@ impl NamedSubnet {
     }
 }
 
-/// Returns the named networks that the subnet of an IPv4 address overlaps, and the external ones. The containers of those must
-/// not pass for clients behind a router.
+/// Returns the named networks that the subnet of an IPv4 address overlaps, and the external ones.
+/// The containers of those must not pass for clients behind a router.
 #[must_use]
 pub fn named_subnets(cidr: IpNetwork, networks: &Networks) -> BTreeSet<NamedSubnet> {
     let mut all = BTreeSet::new();
@@ -66,10 +67,11 @@ pub fn named_subnets(cidr: IpNetwork, networks: &Networks) -> BTreeSet<NamedSubn
 
 /// Address of the bridge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exposed {
+pub struct ExposedAddress {
     /// Address and subnet.
     pub cidr: IpNetwork,
-    /// Whether [`Use::Expose`] masquerades traffic between the subnet and other networks with an address of this host.
+    /// Whether [`Use::Expose`] masquerades traffic between the subnet and other networks with an
+    /// address of this host.
     pub masquerade: bool,
     /// Purposes for which the address is needed.
     pub uses: BTreeSet<Use>,
@@ -77,12 +79,13 @@ pub struct Exposed {
     /// before it knows the networks.
     #[serde(default)]
     pub named: BTreeSet<NamedSubnet>,
-    /// Whether the host's resolver asks WeaveDNS at this address (see [`crate::resolved`]). That ends with [`Use::Expose`].
+    /// Whether the host's resolver asks WeaveDNS at this address (see [`crate::resolved`]). That
+    /// ends with [`Use::Expose`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub with_dns: bool,
 }
 
-impl Exposed {
+impl ExposedAddress {
     /// Creates an exposed address with a single use.
     #[must_use]
     pub fn new(cidr: IpNetwork, purpose: Use, masquerade: bool) -> Self {
@@ -108,7 +111,8 @@ impl Exposed {
             .find(|named| named.subnet.contains(self.cidr.ip()))
     }
 
-    /// Returns the use that decides what passes: the widest, but on a named network at most [`Use::Gateway`].
+    /// Returns the use that decides what passes: the widest, but on a named network at most
+    /// [`Use::Gateway`].
     #[must_use]
     pub fn access(&self) -> Option<Use> {
         let limit = if self.network().is_some() {
@@ -133,8 +137,9 @@ impl Exposed {
     }
 }
 
-/// Adds a use to an address, and the address to the list if it is new. Only [`Use::Expose`] changes `masquerade`.
-pub fn add_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Use, masquerade: bool) {
+/// Adds a use to an address, and the address to the list if it is new. Only [`Use::Expose`] changes
+/// `masquerade`.
+pub fn add_use(list: &mut Vec<ExposedAddress>, cidr: IpNetwork, purpose: Use, masquerade: bool) {
     match list.iter_mut().find(|known| known.cidr == cidr) {
         Some(known) => {
             known.uses.insert(purpose);
@@ -142,13 +147,13 @@ pub fn add_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Use, masquerad
                 known.masquerade = masquerade;
             }
         }
-        None => list.push(Exposed::new(cidr, purpose, masquerade)),
+        None => list.push(ExposedAddress::new(cidr, purpose, masquerade)),
     }
 }
 
-/// Removes a use of an address, and the address with its last use. Without `purpose`, as for `weave hide`, that is
-/// [`Use::Expose`] if the address has it, and otherwise every use.
-pub fn remove_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Option<Use>) {
+/// Removes a use of an address, and the address with its last use. Without `purpose`, as for `weave
+/// hide`, that is [`Use::Expose`] if the address has it, and otherwise every use.
+pub fn remove_use(list: &mut Vec<ExposedAddress>, cidr: IpNetwork, purpose: Option<Use>) {
     list.retain_mut(|known| {
         let is_kept = known.cidr != cidr
             || known.uses.remove(&purpose.unwrap_or(Use::Expose))
@@ -161,7 +166,7 @@ pub fn remove_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Option<Use>
 
 /// Returns the exposed addresses, followed by the IPv6 addresses that they imply.
 #[must_use]
-pub fn complete(exposed: &[Exposed], range: Option<Ipv6Range>) -> Vec<Exposed> {
+pub fn complete(exposed: &[ExposedAddress], range: Option<Ipv6Range>) -> Vec<ExposedAddress> {
     let mut all = exposed.to_vec();
     for implied in exposed
         .iter()
@@ -175,7 +180,7 @@ pub fn complete(exposed: &[Exposed], range: Option<Ipv6Range>) -> Vec<Exposed> {
 }
 
 /// Returns the IPv6 counterpart of an exposed IPv4 address, with the same uses.
-fn implied_address(address: &Exposed, range: Option<Ipv6Range>) -> Option<Exposed> {
+fn implied_address(address: &ExposedAddress, range: Option<Ipv6Range>) -> Option<ExposedAddress> {
     let cidr = implied_network(address.cidr, range)?;
     let named = address
         .named
@@ -186,7 +191,7 @@ fn implied_address(address: &Exposed, range: Option<Ipv6Range>) -> Option<Expose
         })
         .collect();
 
-    Some(Exposed {
+    Some(ExposedAddress {
         cidr,
         named,
         ..address.clone()
@@ -201,7 +206,8 @@ fn implied_network(cidr: IpNetwork, range: Option<Ipv6Range>) -> Option<IpNetwor
 /// Adds an address to the bridge and announces it. Idempotent.
 ///
 /// # Errors
-/// [`NetError::NoBridge`] if the bridge is missing. Also fails if the address cannot be added or announced.
+/// [`NetError::NoBridge`] if the bridge is missing. Also fails if the address cannot be added or
+/// announced.
 pub async fn add_address(nl: &Netlink, bridge: &str, cidr: IpNetwork) -> Result<(), NetError> {
     let link = nl
         .find_link(bridge)
@@ -219,8 +225,8 @@ pub async fn addresses(nl: &Netlink, bridge: &Link) -> Result<Vec<IpNetwork>, Ne
     nl.all_addresses_in(None, bridge.index).await
 }
 
-/// Restores the route to the subnet of an address if another program has deleted the route. Returns whether it was
-/// missing.
+/// Restores the route to the subnet of an address if another program has deleted the route. Returns
+/// whether it was missing.
 ///
 /// # Errors
 /// If the kernel refuses the route. An existing route is not an error.
@@ -246,8 +252,8 @@ pub async fn restore_route(nl: &Netlink, bridge: &Link, cidr: IpNetwork) -> Resu
     }
 }
 
-/// Returns the route to the subnet of an IPv4 address; `None` if a lookup of another address in the subnet already
-/// leads to the bridge, or if the prefix is /31 or /32.
+/// Returns the route to the subnet of an IPv4 address; `None` if a lookup of another address in the
+/// subnet already leads to the bridge, or if the prefix is /31 or /32.
 async fn missing_route(nl: &Netlink, bridge: &Link, cidr: Cidr) -> Option<RouteMessage> {
     let net = cidr.network();
     if cidr.prefix_len > 30 {
@@ -284,7 +290,8 @@ fn ipv6_route(bridge: &Link, cidr: Ipv6Network) -> Option<RouteMessage> {
 /// Removes an address from the bridge. Idempotent.
 ///
 /// # Errors
-/// If the bridge cannot be looked up, or the kernel refuses the removal. A missing bridge is not an error.
+/// If the bridge cannot be looked up, or the kernel refuses the removal. A missing bridge is not an
+/// error.
 pub async fn remove_address(nl: &Netlink, bridge: &str, cidr: IpNetwork) -> Result<(), NetError> {
     match nl.find_link(bridge).await? {
         Some(link) => nl.remove_address(&link, cidr).await,
@@ -298,23 +305,23 @@ pub fn network_of(cidr: IpNetwork) -> String {
     format!("{}/{}", cidr.network(), cidr.prefix())
 }
 
-/// Returns the exposed addresses at the start of the daemon: all saved ones, even if the bridge has lost them, and
-/// those that Weave Net or an administrator has added to the bridge. IPv6 addresses derived from `earlier`, the
-/// range of the previous daemon, are omitted. An address that was lost with the data directory keeps the uses that
-/// `rules`, the result of [`gateway::rules`], give it.
+/// Returns the exposed addresses at the start of the daemon: all saved ones, even if the bridge has
+/// lost them, and those that Weave Net or an administrator has added to the bridge. IPv6 addresses
+/// derived from `earlier`, the range of the previous daemon, are omitted. An address that was lost
+/// with the data directory keeps the uses that `rules`, the result of [`gateway::rules`], give it.
 #[must_use]
 pub fn merge_exposed(
-    saved: &[Exposed],
+    saved: &[ExposedAddress],
     on_bridge: &[IpNetwork],
     earlier: Option<Ipv6Range>,
     rules: &str,
-) -> Vec<Exposed> {
+) -> Vec<ExposedAddress> {
     let new = on_bridge
         .iter()
         .filter(|cidr| {
             !ipv6::is_implied(earlier, cidr.ip()) && saved.iter().all(|known| known.cidr != **cidr)
         })
-        .map(|cidr| Exposed {
+        .map(|cidr| ExposedAddress {
             cidr: *cidr,
             masquerade: true,
             uses: Some(gateway::listed_uses(rules, *cidr))
@@ -327,7 +334,8 @@ pub fn merge_exposed(
     saved.iter().cloned().chain(new).collect()
 }
 
-/// Returns an exposed address that is in one of the given subnets and is therefore reachable from there.
+/// Returns an exposed address that is in one of the given subnets and is therefore reachable from
+/// there.
 #[must_use]
 pub fn reachable_from(exposed: &[Cidr], subnets: &[Cidr]) -> Option<Ipv4Addr> {
     exposed
@@ -346,8 +354,8 @@ mod tests {
     use super::*;
     use crate::testing::{ip, new_host};
 
-    fn exposed(cidr: &str, masquerade: bool) -> Exposed {
-        Exposed::new(cidr.parse().unwrap(), Use::Expose, masquerade)
+    fn exposed(cidr: &str, masquerade: bool) -> ExposedAddress {
+        ExposedAddress::new(cidr.parse().unwrap(), Use::Expose, masquerade)
     }
 
     #[tokio::test]
@@ -410,15 +418,15 @@ mod tests {
 
     #[test]
     fn named_networks_narrow_the_addresses_that_lead_to_them() {
-        use weave_types::network::{Entry, Network, State};
-        let entry = Entry {
+        use weave_types::network::{Network, NetworkEntry, NetworkStanding};
+        let entry = NetworkEntry {
             network: Network {
                 name: "shop".parse().unwrap(),
                 subnet: "10.40.0.0/22".parse().unwrap(),
                 internal: false,
                 gateway: None,
             },
-            state: State::Active,
+            state: NetworkStanding::Active,
             created: 0,
             users: Vec::new(),
             local: BTreeSet::new(),

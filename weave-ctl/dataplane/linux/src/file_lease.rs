@@ -1,6 +1,7 @@
 //! Read leases (fcntl(2)), which make another process wait when it opens a file for writing.
 //!
-//! The kernel lets that process go on when the holder ends, or after `fs.lease-break-time`, normally 45 s.
+//! The kernel lets that process go on when the holder ends, or after `fs.lease-break-time`,
+//! normally 45 s.
 
 use std::fs::File;
 use std::io;

@@ -15,7 +15,8 @@ pub enum TcDirection {
     Ingress,
 }
 
-/// Returns a handle of the clsact qdisc: its own for 0, and otherwise that of the filters of one direction.
+/// Returns a handle of the clsact qdisc: its own for 0, and otherwise that of the filters of one
+/// direction.
 fn clsact(minor: u16) -> TcHandle {
     let major = TcHandle::CLSACT.major;
     TcHandle { major, minor }
@@ -47,8 +48,8 @@ impl Netlink {
             .await
     }
 
-    /// Calls `remove`, and deletes the clsact qdisc if that has removed the last filter of a device. A qdisc that was
-    /// empty before may be another program's.
+    /// Calls `remove`, and deletes the clsact qdisc if that has removed the last filter of a
+    /// device. A qdisc that was empty before may be another program's.
     ///
     /// # Errors
     /// If the kernel does not list the filters, or does not delete the qdisc.

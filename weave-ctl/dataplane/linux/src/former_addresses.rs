@@ -1,7 +1,9 @@
-//! Addresses that a container has taken over from its predecessors, for clients that have cached them.
+//! Addresses that a container has taken over from its predecessors, for clients that have cached
+//! them.
 //!
-//! They are `local` routes, not addresses of the interface. The container answers at them, but its programs see only one address,
-//! as on any other bridge of Docker. Linux answers neighbour solicitations only for real addresses, so this works only for IPv4.
+//! They are `local` routes, not addresses of the interface. The container answers at them, but its
+//! programs see only one address, as on any other bridge of Docker. Linux answers neighbour
+//! solicitations only for real addresses, so this works only for IPv4.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -96,7 +98,8 @@ fn local_route(interface: u32, address: IpAddr) -> RouteMessage {
     route
 }
 
-/// Returns the destination of a [`local_route`]. The kernel adds its own routes for the real addresses.
+/// Returns the destination of a [`local_route`]. The kernel adds its own routes for the real
+/// addresses.
 fn former_address(route: &RouteMessage) -> Option<IpAddr> {
     if route.header.kind != RouteType::Local || route.header.protocol != RouteProtocol::Boot {
         return None;

@@ -1,32 +1,32 @@
-//! Firewall rules that decide what passes between the weave network and this host, or the networks behind it
-//! (control.md 7.4).
+//! Firewall rules that decide what passes between the weave network and this host, or the networks
+//! behind it (control.md 7.4).
 //!
-//! The kernel accepts a packet for any of the host's addresses on any interface, so a bridge without an address is closed
-//! explicitly.
+//! The kernel accepts a packet for any of the host's addresses on any interface, so a bridge
+//! without an address is closed explicitly.
 //!
-//! An address of the bridge gives the host a route, and with it everybody who can send through the host. These rules
-//! narrow that down to the use for which the address was taken. They are in the nftables tables `ip weave` and
-//! `ip6 weave`, which are replaced in one transaction. The tables cannot accept packets that another firewall
-//! table drops: see [`super::firewall`].
+//! An address of the bridge gives the host a route, and with it everybody who can send through the
+//! host. These rules narrow that down to the use for which the address was taken. They are in the
+//! nftables tables `ip weave` and `ip6 weave`, which are replaced in one transaction. The tables
+//! cannot accept packets that another firewall table drops: see [`super::firewall`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 use weave_common::policy::mark::{
-    self, ANSWER, CHECKED, DEFERRED, SERVICE, TRACKED, TRUSTED, Text,
+    self, ANSWER, CHECKED, DEFERRED, MarkText, SERVICE, TRACKED, TRUSTED,
 };
 use weave_types::address::IpNetwork;
 
-use super::expose::{Exposed, NamedSubnet};
-use super::firewall::managed::Tables;
+use super::expose::{ExposedAddress, NamedSubnet};
+use super::firewall::managed::NftTables;
 use super::firewall::nft::{self, FAMILIES};
 use super::{NetError, Netns, barrier, gwbridge, ipv6, named_bridge};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
 /// The tables of both IP families.
-pub const TABLES: Tables = Tables::new(&[("ip", TABLE), ("ip6", TABLE)]);
+pub const TABLES: NftTables = NftTables::new(&[("ip", TABLE), ("ip6", TABLE)]);
 
 /// Purpose of an address of the bridge. Each admits all that those before it admit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,18 +57,19 @@ impl Use {
 
 /// Subnet in which the bridge has an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Subnet {
+pub struct GatewaySubnet {
     /// Address and prefix length of the subnet.
     pub network: IpNetwork,
-    /// Widest [`Exposed::access`] of the bridge's addresses in the subnet.
+    /// Widest [`ExposedAddress::access`] of the bridge's addresses in the subnet.
     pub access: Use,
-    /// Whether traffic between the subnet and other networks is masqueraded. One address that asks for it is enough.
+    /// Whether traffic between the subnet and other networks is masqueraded. One address that asks
+    /// for it is enough.
     pub masquerade: bool,
 }
 
 /// Returns the subnets of the addresses, the smallest first.
 #[must_use]
-pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
+pub fn subnets(exposed: &[ExposedAddress]) -> Vec<GatewaySubnet> {
     let mut subnets = BTreeMap::new();
     for address in exposed {
         let network = IpNetwork::new(address.cidr.network(), address.cidr.prefix());
@@ -81,7 +82,7 @@ pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
             access == Use::Gateway
         };
 
-        let new = Subnet {
+        let new = GatewaySubnet {
             network,
             access,
             masquerade,
@@ -97,10 +98,11 @@ pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
 
 /// The bridges in the rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bridges {
+pub struct GatewayBridges {
     /// Bridge of weave.
     pub weave: String,
-    /// Bridge of Docker, from which forwarding to the weave bridge is dropped; empty if there is none.
+    /// Bridge of Docker, from which forwarding to the weave bridge is dropped; empty if there is
+    /// none.
     pub docker: String,
     /// Whether kube-proxy translates connections on the weave bridge.
     pub is_kubernetes: bool,
@@ -108,8 +110,9 @@ pub struct Bridges {
     pub ranges: Vec<IpNetwork>,
 }
 
-impl Bridges {
-    /// Returns the source networks that are on the overlay itself, as opposed to behind a container that is a router.
+impl GatewayBridges {
+    /// Returns the source networks that are on the overlay itself, as opposed to behind a container
+    /// that is a router.
     pub(crate) fn overlay_sources<'a>(
         &self,
         named: impl IntoIterator<Item = &'a NamedSubnet>,
@@ -145,15 +148,16 @@ fn comment(cidr: IpNetwork, purpose: Use) -> String {
     format!("comment \"{cidr} {}\"", purpose.name())
 }
 
-/// Returns the script that replaces the rules with those for these addresses of the bridge. Packets to addresses within `local` are not
-/// masqueraded. `secondary` is the result of [`crate::secondary::devices`].
+/// Returns the script that replaces the rules with those for these addresses of the bridge. Packets
+/// to addresses within `local` are not masqueraded. `secondary` is the result of
+/// [`crate::secondary::devices`].
 ///
 /// # Errors
 /// If the name of a bridge can't be part of a script.
 pub async fn script(
     ns: &Netns,
-    bridges: &Bridges,
-    exposed: &[Exposed],
+    bridges: &GatewayBridges,
+    exposed: &[ExposedAddress],
     local: &[IpNetwork],
     secondary: &BTreeSet<String>,
 ) -> Result<String, NetError> {
@@ -181,7 +185,7 @@ pub async fn script(
             continue;
         }
 
-        let table = Table {
+        let table = GatewayTable {
             family,
             bridges,
             secondary,
@@ -216,8 +220,8 @@ pub async fn script(
     Ok(script)
 }
 
-/// Returns the chains for a family in which the bridge has no address. They need no connection tracking, which would slow
-/// down all traffic of the host.
+/// Returns the chains for a family in which the bridge has no address. They need no connection
+/// tracking, which would slow down all traffic of the host.
 fn closed_chains(weave: &str) -> String {
     [
         filter_chain("input", &format!("iifname \"{weave}\" drop")),
@@ -232,8 +236,8 @@ fn closed_chains(weave: &str) -> String {
     .concat()
 }
 
-/// Returns the chains that remove the mark of the [`barrier`] before any other rule sees it. With br_netfilter, prerouting
-/// comes before the mark is set.
+/// Returns the chains that remove the mark of the [`barrier`] before any other rule sees it. With
+/// br_netfilter, prerouting comes before the mark is set.
 fn unmarking_chains() -> String {
     use barrier::{GROUP_SOURCE, MARK, UNMARKING_PRIORITY};
 
@@ -260,17 +264,18 @@ pub async fn clear(ns: &Netns) -> Result<(), NetError> {
 }
 
 /// Input of the table of one family.
-struct Table<'a> {
+struct GatewayTable<'a> {
     family: &'static str,
-    bridges: &'a Bridges,
+    bridges: &'a GatewayBridges,
     secondary: &'a BTreeSet<String>,
-    exposed: &'a [Exposed],
-    subnets: Vec<Subnet>,
+    exposed: &'a [ExposedAddress],
+    subnets: Vec<GatewaySubnet>,
     named: BTreeSet<NamedSubnet>,
 }
 
-impl Table<'_> {
-    /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and continues with `rest`.
+impl GatewayTable<'_> {
+    /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and continues
+    /// with `rest`.
     fn each<'v>(&self, field: &str, rest: impl Fn(Use) -> &'v str) -> String {
         let ip = self.family;
         self.subnets
@@ -279,7 +284,8 @@ impl Table<'_> {
             .collect()
     }
 
-    /// As [`Self::each`], with the verdict `closed` for the subnets that only services use, and `open` for the others.
+    /// As [`Self::each`], with the verdict `closed` for the subnets that only services use, and
+    /// `open` for the others.
     fn gate(&self, field: &str, open: &str, closed: &str) -> String {
         self.each(
             field,
@@ -287,8 +293,8 @@ impl Table<'_> {
         )
     }
 
-    /// Returns the rules for packets from the bridge whose source is in none of its subnets. Only `expose` admits any: those of
-    /// networks behind containers that are routers.
+    /// Returns the rules for packets from the bridge whose source is in none of its subnets. Only
+    /// `expose` admits any: those of networks behind containers that are routers.
     fn other_sources(&self) -> String {
         if self
             .subnets
@@ -308,8 +314,8 @@ impl Table<'_> {
         rules
     }
 
-    /// Returns the rules that accept replies and clients of services, and keep all else out of named networks, except for
-    /// clients of published ports where the network is not internal.
+    /// Returns the rules that accept replies and clients of services, and keep all else out of
+    /// named networks, except for clients of published ports where the network is not internal.
     fn inbound(&self) -> String {
         let ip = self.family;
         let mut rules = "jump admitted\n".to_owned();
@@ -322,11 +328,13 @@ impl Table<'_> {
         rules
     }
 
-    /// Returns the rules that keep attached containers from bypassing their networks through another interface, at either end
-    /// of a connection. They match whole devices, because a container can take a neighbour's addresses on most bridges.
+    /// Returns the rules that keep attached containers from bypassing their networks through
+    /// another interface, at either end of a connection. They match whole devices, because a
+    /// container can take a neighbour's addresses on most bridges.
     fn between_containers(&self) -> String {
-        let Bridges { weave, docker, .. } = self.bridges;
-        // Docker's usual bridges are closed before the daemon has seen a container there, and also while it is down.
+        let GatewayBridges { weave, docker, .. } = self.bridges;
+        // Docker's usual bridges are closed before the daemon has seen a container there, and also
+        // while it is down.
         let usual = [docker.as_str(), gwbridge::NAME];
         let mut devices = BTreeSet::from(usual);
         devices.extend(self.secondary.iter().map(String::as_str));
@@ -346,10 +354,12 @@ impl Table<'_> {
         rules
     }
 
-    /// Returns rules that apply `verdict` to the connections that IPVS has passed on to a pod, in both directions.
+    /// Returns rules that apply `verdict` to the connections that IPVS has passed on to a pod, in
+    /// both directions.
     ///
-    /// IPVS doesn't set the status `dnat`. But kube-proxy has it update connection tracking, which then shows a server in
-    /// the pod network although the client has asked for another address: one outside that network, or that of the bridge.
+    /// IPVS doesn't set the status `dnat`. But kube-proxy has it update connection tracking, which
+    /// then shows a server in the pod network although the client has asked for another address:
+    /// one outside that network, or that of the bridge.
     fn for_virtual_servers(&self, verdict: &str) -> String {
         if !self.bridges.is_kubernetes {
             return String::new();
@@ -379,8 +389,8 @@ impl Table<'_> {
 
     fn filters(&self) -> String {
         let weave = &self.bridges.weave;
-        let service = Text(SERVICE);
-        let trusted = Text(TRUSTED);
+        let service = MarkText(SERVICE);
+        let trusted = MarkText(TRUSTED);
         let gateways = named_bridge::GROUP;
         let gwbridge = gwbridge::NAME;
         let (redirect, discovery) = match self.family {
@@ -408,13 +418,14 @@ impl Table<'_> {
             ),
             ("inbound", self.inbound()),
             ("translated", "ct status dnat return\ndrop".to_owned()),
-            // Network policy knows containers by their addresses, which nobody outside may borrow. The senders behind the gateway
-            // of a named network have been checked at their ports.
+            // Network policy knows containers by their addresses, which nobody outside may borrow.
+            // The senders behind the gateway of a named network have been checked at their ports.
             (
                 "not_container",
                 format!("iifgroup {gateways:#x} return\n{}", all("saddr", "drop")),
             ),
-            // Policy also knows their addresses on Docker's bridges. Linux 5.10 finds a source's interface only before routing.
+            // Policy also knows their addresses on Docker's bridges. Linux 5.10 finds a source's
+            // interface only before routing.
             (
                 "docker_sources",
                 format!(
@@ -425,7 +436,8 @@ impl Table<'_> {
                      iifname \"br-*\" fib saddr . iif oif missing drop"
                 ),
             ),
-            // This runs after the translation of the destination. That of a relayed service is then an address of this host.
+            // This runs after the translation of the destination. That of a relayed service is then
+            // an address of this host.
             (
                 "before_routing",
                 format!(
@@ -456,9 +468,10 @@ impl Table<'_> {
                 "opened_by_host",
                 self.gate("daddr", "return", "reject") + &self.gate("saddr", "return", "reject"),
             ),
-            // The priority mark lets the packet pass the container's ingress rules. IPVS also sends others' packets this way,
-            // and IP_FREEBIND lets any user send from the IPv6 address of a container. A process can also inherit an
-            // established UDP flow from a closed socket of the relay.
+            // The priority mark lets the packet pass the container's ingress rules. IPVS also sends
+            // others' packets this way, and IP_FREEBIND lets any user send from the IPv6 address of
+            // a container. A process can also inherit an established UDP flow from a closed socket
+            // of the relay.
             (
                 "from_host",
                 format!(
@@ -480,9 +493,10 @@ impl Table<'_> {
         ];
 
         let hooks = [
-            // Connection tracking misses most packets on the fast path, so it may mark the others as invalid, and
-            // kube-proxy's rules would then drop them. The copies of a flooded frame for a service of this host would be
-            // masqueraded, and the relay would take the host for its client.
+            // Connection tracking misses most packets on the fast path, so it may mark the others
+            // as invalid, and kube-proxy's rules would then drop them. The copies of a flooded
+            // frame for a service of this host would be masqueraded, and the relay would take the
+            // host for its client.
             (
                 "forward",
                 format!(
@@ -501,8 +515,8 @@ impl Table<'_> {
                      iifname != \"{weave}\" meta priority {service} jump not_container\ngoto to_bridge"
                 ),
             ),
-            // A redirect would teach a container to send straight into another subnet. The outgoing interface is that
-            // from before the translation of the destination.
+            // A redirect would teach a container to send straight into another subnet. The outgoing
+            // interface is that from before the translation of the destination.
             (
                 "output",
                 format!(
@@ -511,8 +525,8 @@ impl Table<'_> {
                     all("daddr", "goto from_host")
                 ),
             ),
-            // The forward hook also sees bridged frames (br_netfilter). Here only routed packets have an incoming
-            // interface (since Linux 5.5).
+            // The forward hook also sees bridged frames (br_netfilter). Here only routed packets
+            // have an incoming interface (since Linux 5.5).
             (
                 "postrouting",
                 format!("iifname \"{weave}\" oifname \"{weave}\" goto routed_back"),
@@ -526,22 +540,24 @@ impl Table<'_> {
         chains.chain(hooks).collect()
     }
 
-    /// Returns the chains that tell the BPF programs of a Kubernetes node what connection tracking knows. Without them
-    /// all flows stay on the bridge, and pods with ingress rules get no answers from Services.
+    /// Returns the chains that tell the BPF programs of a Kubernetes node what connection tracking
+    /// knows. Without them all flows stay on the bridge, and pods with ingress rules get no answers
+    /// from Services.
     fn marks(&self) -> String {
         if !self.bridges.is_kubernetes {
             return String::new();
         }
 
-        let [answer, checked, deferred, tracked] = [ANSWER, CHECKED, DEFERRED, TRACKED].map(Text);
-        let [first, last] = [0, mark::MAX_SENDER].map(mark::sent_by).map(Text);
+        let [answer, checked, deferred, tracked] =
+            [ANSWER, CHECKED, DEFERRED, TRACKED].map(MarkText);
+        let [first, last] = [0, mark::MAX_SENDER].map(mark::sent_by).map(MarkText);
         let weave = &self.bridges.weave;
         let of_ipvs = self.for_virtual_servers(&format!(
             "ct direction reply meta priority set {answer} return"
         ));
 
-        // What passed as a reply may be translated like a request. And without br_netfilter, a packet is translated only
-        // after it has been judged.
+        // What passed as a reply may be translated like a request. And without br_netfilter, a
+        // packet is translated only after it has been judged.
         format!(
             "chain after_translation {{\ntype filter hook prerouting priority 300; policy accept;\n\
              iifname \"{weave}\" ct status dnat ct direction original goto redirected\n}}\n\
@@ -556,8 +572,9 @@ impl Table<'_> {
         )
     }
 
-    /// Returns whether the host is in a subnet only for its own containers. Their replies return through it, so their published
-    /// ports can see the client. After `expose`, a rule of the user may lead to any container of any host.
+    /// Returns whether the host is in a subnet only for its own containers. Their replies return
+    /// through it, so their published ports can see the client. After `expose`, a rule of the user
+    /// may lead to any container of any host.
     fn is_only_gateway(&self, subnet: IpNetwork) -> bool {
         self.exposed
             .iter()
@@ -575,8 +592,9 @@ impl Table<'_> {
 
         // Docker's own rules decide on its containers of named networks.
         let _ = writeln!(text, "oifgroup {:#x} return", named_bridge::GROUP);
-        // With br_netfilter this hook also sees frames that only cross the bridge, which have no incoming interface.
-        // A container must not get the host's address by sending one to a destination outside its subnet.
+        // With br_netfilter this hook also sees frames that only cross the bridge, which have no
+        // incoming interface. A container must not get the host's address by sending one to a
+        // destination outside its subnet.
         let _ = writeln!(
             text,
             "oifname \"{}\" iif 0 fib saddr type != local ct status & dnat == 0 return",
@@ -588,13 +606,15 @@ impl Table<'_> {
             let _ = writeln!(text, "{ip} daddr {{ {} }} return", local.join(", "));
         }
 
-        for Subnet { network: net, .. } in self.subnets.iter().filter(|subnet| subnet.masquerade) {
+        for GatewaySubnet { network: net, .. } in
+            self.subnets.iter().filter(|subnet| subnet.masquerade)
+        {
             let _ = writeln!(text, "{ip} saddr {net} {ip} daddr {multicast} return");
             if self.is_only_gateway(*net) {
                 let weave = &self.bridges.weave;
                 let is_published = format!(
                     "ct status dnat iif != 0 iifname != \"{weave}\" meta priority != {}",
-                    Text(SERVICE)
+                    MarkText(SERVICE)
                 );
                 let _ = writeln!(text, "{ip} daddr {net} {is_published} return");
             }
@@ -612,12 +632,12 @@ mod tests {
     use super::*;
     use crate::testing::new_host;
 
-    fn exposed(cidr: &str, masquerade: bool) -> Exposed {
-        Exposed::new(cidr.parse().unwrap(), Use::Expose, masquerade)
+    fn exposed(cidr: &str, masquerade: bool) -> ExposedAddress {
+        ExposedAddress::new(cidr.parse().unwrap(), Use::Expose, masquerade)
     }
 
-    fn bridges() -> Bridges {
-        Bridges {
+    fn bridges() -> GatewayBridges {
+        GatewayBridges {
             is_kubernetes: false,
             ranges: vec!["10.32.0.0/12".parse().unwrap()],
             weave: "weave".to_owned(),

@@ -1,11 +1,12 @@
-//! Confines a container on `docker_gwbridge`, which the containers of all networks share: it talks only to the host, and
-//! cannot pose as a neighbour.
+//! Confines a container on `docker_gwbridge`, which the containers of all networks share: it talks
+//! only to the host, and cannot pose as a neighbour.
 //!
-//! Two filters at the host's end of its interface do that, so they need no daemon and vanish with the container. The
-//! port flag `isolated` would not separate it from containers that are not on weave, and with `br_netfilter` would
-//! cut it off from its own published ports.
+//! Two filters at the host's end of its interface do that, so they need no daemon and vanish with
+//! the container. The port flag `isolated` would not separate it from containers that are not on
+//! weave, and with `br_netfilter` would cut it off from its own published ports.
 //!
-//! A third filter, which the daemon keeps up to date, limits its sources to those that it may use on weave ([`limit_sources`]).
+//! A third filter, which the daemon keeps up to date, limits its sources to those that it may use
+//! on weave ([`limit_sources`]).
 //!
 //! A port whose filters the kernel refuses is set down, which the container cannot undo.
 
@@ -48,20 +49,20 @@ const ADVERTISEMENT: u8 = 136;
 
 /// Treatment of the filters that a port already has.
 #[derive(Clone, Copy)]
-enum Existing {
+enum ExistingFilters {
     Keep,
     Replace,
 }
 
 /// A container's port of the bridge.
 #[derive(Debug)]
-pub struct Port {
+pub struct GwbridgePort {
     host: Netlink,
     link: Link,
     bridge_mac: Mac,
 }
 
-impl Port {
+impl GwbridgePort {
     /// Returns the port that leads into `container`, if there is one.
     ///
     /// # Errors
@@ -79,7 +80,8 @@ impl Port {
         };
 
         let bridge_mac = bridge.mac.unwrap_or_default();
-        // A bridge that was made by hand borrows the address of a port, which would change under the filters.
+        // A bridge that was made by hand borrows the address of a port, which would change under
+        // the filters.
         let lenders = host
             .links_where(|link| link.master == Some(bridge.index) && link.mac == bridge.mac)
             .await?;
@@ -94,18 +96,20 @@ impl Port {
         }))
     }
 
-    /// Confines the container to the addresses that Docker has given it, in place of any earlier ones.
+    /// Confines the container to the addresses that Docker has given it, in place of any earlier
+    /// ones.
     ///
     /// # Errors
-    /// If the port is gone, or the kernel lacks `cls_bpf`. The port is then down until a later call succeeds.
+    /// If the port is gone, or the kernel lacks `cls_bpf`. The port is then down until a later call
+    /// succeeds.
     pub async fn confine(&self, mac: Mac, addresses: &[IpNetwork]) -> Result<(), NetError> {
-        self.filter_or_close(mac, addresses, Existing::Replace)
+        self.filter_or_close(mac, addresses, ExistingFilters::Replace)
             .await?;
         self.host.set_up(&self.link).await
     }
 
-    /// Confines a starting container to the addresses of its interface. Never replaces a filter, because a container that
-    /// runs can change those.
+    /// Confines a starting container to the addresses of its interface. Never replaces a filter,
+    /// because a container that runs can change those.
     ///
     /// # Errors
     /// If the container is gone, or the kernel lacks `cls_bpf`.
@@ -116,7 +120,8 @@ impl Port {
 
         // Docker gives one address of each family.
         addresses.dedup_by_key(|address| address.is_ipv4());
-        self.filter_or_close(mac, &addresses, Existing::Keep).await
+        self.filter_or_close(mac, &addresses, ExistingFilters::Keep)
+            .await
     }
 
     /// Returns the host's end.
@@ -140,7 +145,7 @@ impl Port {
         &self,
         mac: Mac,
         addresses: &[IpNetwork],
-        existing: Existing,
+        existing: ExistingFilters,
     ) -> Result<(), NetError> {
         let installed = self.install(mac, addresses, existing).await;
         if installed.is_err() {
@@ -153,13 +158,13 @@ impl Port {
         &self,
         mac: Mac,
         addresses: &[IpNetwork],
-        existing: Existing,
+        existing: ExistingFilters,
     ) -> Result<(), NetError> {
         self.host.add_clsact(ACTION, &self.link).await?;
         for filter in self.filters(mac, addresses) {
             match existing {
-                Existing::Keep => self.host.create(ACTION, filter).await?,
-                Existing::Replace => self.host.replace(ACTION, filter).await?,
+                ExistingFilters::Keep => self.host.create(ACTION, filter).await?,
+                ExistingFilters::Replace => self.host.replace(ACTION, filter).await?,
             }
         }
         Ok(())
@@ -175,8 +180,9 @@ impl Port {
     }
 }
 
-/// Drops the IP packets that a container sends through its port, unless their source is in one of the `allowed` networks. `None`
-/// allows all sources. Of more than 200 networks, the last are ignored.
+/// Drops the IP packets that a container sends through its port, unless their source is in one of
+/// the `allowed` networks. `None` allows all sources. Of more than 200 networks, the last are
+/// ignored.
 ///
 /// # Errors
 /// If the port is gone, or the kernel lacks `cls_bpf`.
@@ -192,7 +198,8 @@ pub async fn limit_sources(
     host.replace(ACTION, filter).await
 }
 
-/// Returns a program that passes other protocols. The port's first filter drops all of them but ARP.
+/// Returns a program that passes other protocols. The port's first filter drops all of them but
+/// ARP.
 fn from_sources(allowed: &[IpNetwork]) -> Program {
     let mut ipv4 = Program::new();
     let mut ipv6 = Program::new();
@@ -258,8 +265,8 @@ fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
     [untagged, discard()].concat()
 }
 
-/// Returns a program that decides on link-local sources, and on all that could be neighbour discovery. That needs the
-/// highest hop limit, whatever extension headers it hides behind.
+/// Returns a program that decides on link-local sources, and on all that could be neighbour
+/// discovery. That needs the highest hop limit, whatever extension headers it hides behind.
 fn ipv6_on_link(bridge: Mac, own: Ipv6Addr) -> Program {
     let honest = [
         if_bytes(ICMPV6_TYPE, &[SOLICITATION], pass()),
@@ -313,7 +320,7 @@ mod tests {
         // All filters of one priority must be of the same kind.
         let obstacle = format!("filter add dev port ingress prio {PRIORITY} u32 match u32 0 0");
         tc(host.ns(), &obstacle).await;
-        let port = Port {
+        let port = GwbridgePort {
             host: host.clone(),
             link: host.link("port").await.unwrap(),
             bridge_mac: [2, 0, 0, 0, 0, 1],

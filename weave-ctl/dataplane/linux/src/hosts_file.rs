@@ -8,10 +8,10 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use super::container_file;
-use crate::problems::Feature;
+use crate::problems::ContainerFeature;
 
 /// Function of having the weave addresses in the file.
-pub const FEATURE: Feature = Feature {
+pub const FEATURE: ContainerFeature = ContainerFeature {
     effect: "the host name may not resolve to the weave address",
     advice: "let weave write to Docker's data directory, and restart the container",
 };
@@ -59,8 +59,8 @@ impl std::str::FromStr for StaticHost {
     }
 }
 
-/// Returns the contents of the hosts file. `fqdn`: fully qualified name without a trailing dot; `hostname`: its first
-/// label.
+/// Returns the contents of the hosts file. `fqdn`: fully qualified name without a trailing dot;
+/// `hostname`: its first label.
 #[must_use]
 pub fn text(
     addresses: &[IpAddr],
@@ -98,9 +98,9 @@ pub fn read(path: &Path) -> io::Result<String> {
 ///
 /// # Errors
 /// If the file is not a regular file, or cannot be read or written.
-pub fn edit(path: &Path, change: impl FnOnce(&mut Lines)) -> io::Result<()> {
+pub fn edit(path: &Path, change: impl FnOnce(&mut HostsFileLines)) -> io::Result<()> {
     let text = read(path)?;
-    let mut lines = Lines(text.lines().map(str::to_owned).collect());
+    let mut lines = HostsFileLines(text.lines().map(str::to_owned).collect());
     change(&mut lines);
     if !text.lines().eq(&lines.0) {
         container_file::write(path, &(lines.0.join("\n") + "\n"))?;
@@ -108,12 +108,14 @@ pub fn edit(path: &Path, change: impl FnOnce(&mut Lines)) -> io::Result<()> {
     Ok(())
 }
 
-/// Lines of a hosts file that Docker has written. It ends with a line `ADDRESS<tab>NAMES` for each address of the container.
+/// Lines of a hosts file that Docker has written. It ends with a line `ADDRESS<tab>NAMES` for each
+/// address of the container.
 #[derive(Debug)]
-pub struct Lines(Vec<String>);
+pub struct HostsFileLines(Vec<String>);
 
-impl Lines {
-    /// Writes an IPv4 address in its plain form. Docker 28 writes those from an IPAM plugin as `::ffff:ADDRESS`.
+impl HostsFileLines {
+    /// Writes an IPv4 address in its plain form. Docker 28 writes those from an IPAM plugin as
+    /// `::ffff:ADDRESS`.
     pub fn unmap(&mut self, address: IpAddr) {
         let mapped = format!("::ffff:{address}\t");
         for line in &mut self.0 {
@@ -123,7 +125,8 @@ impl Lines {
         }
     }
 
-    /// Removes the line for an address of the container. Docker doesn't recognise it after [`Self::unmap`].
+    /// Removes the line for an address of the container. Docker doesn't recognise it after
+    /// [`Self::unmap`].
     pub fn remove(&mut self, address: IpAddr) {
         if let Some(position) = self.position(address) {
             self.0.remove(position);
@@ -150,9 +153,9 @@ pub fn address_of(text: &str, name: &str) -> Option<IpAddr> {
     })
 }
 
-/// Writes the text to the file that is bind-mounted into the container, then replaces the file on the host by a copy.
-/// The container sees the new text, and later changes by Docker, which opens the file by its name, affect only the
-/// copy.
+/// Writes the text to the file that is bind-mounted into the container, then replaces the file on
+/// the host by a copy. The container sees the new text, and later changes by Docker, which opens
+/// the file by its name, affect only the copy.
 ///
 /// # Errors
 /// If the file is not a regular file, or cannot be written.
@@ -257,7 +260,7 @@ fd00::7          six
             "::ffff:10.40.0.1\tme",
             "::ffff:10.41.0.1\tme",
         ];
-        let mut lines = Lines(given.map(str::to_owned).into());
+        let mut lines = HostsFileLines(given.map(str::to_owned).into());
         lines.unmap(all[0]);
         lines.unmap(all[1]);
         assert_eq!(

@@ -1,5 +1,6 @@
-//! Source addresses that a container may use, stored as the alias of the host end of its interface. The alias outlives
-//! all weave processes, `ip link` shows it, and the kernel notifies the daemon of each change.
+//! Source addresses that a container may use, stored as the alias of the host end of its interface.
+//! The alias outlives all weave processes, `ip link` shows it, and the kernel notifies the daemon
+//! of each change.
 //!
 //! ```text
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1
@@ -8,10 +9,12 @@
 //! weave 0a:1b:2c:3d:4e:5f =62:73:84:95:a6:b7 10.32.0.1                   with a substitute
 //! ```
 //!
-//! The first half of an IPv6 address is omitted if it is the same as that of the IPv6 address before.
+//! The first half of an IPv6 address is omitted if it is the same as that of the IPv6 address
+//! before.
 //!
 //! Addresses for which the alias has no room are in alternative names of the interface, such as
-//! `weave1f-10.32.0.30,10.32.0.31` with the hexadecimal interface index. [`Link::alias`] includes them.
+//! `weave1f-10.32.0.30,10.32.0.31` with the hexadecimal interface index. [`Link::alias`] includes
+//! them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
@@ -33,27 +36,28 @@ const SOURCES: &str = "+";
 const MAX_LEN: usize = 255;
 /// Maximum length of an alternative name in bytes (`ALTIFNAMSIZ`, with the terminating zero).
 const MAX_NAME_LEN: usize = 127;
-/// Maximum number of alternative names with addresses. The kernel lists no interfaces at all to many programs if the
-/// description of one exceeds about 3,700 bytes, and a change needs room for a few more names.
+/// Maximum number of alternative names with addresses. The kernel lists no interfaces at all to
+/// many programs if the description of one exceeds about 3,700 bytes, and a change needs room for a
+/// few more names.
 const MAX_NAMES: usize = 10;
 /// Bits of an IPv6 address that identify its interface.
 const INTERFACE_ID_MASK: u128 = u64::MAX as u128;
 
 /// Source addresses that a container may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct PortIdentity {
     /// Ethernet address of the container's interface.
     pub mac: Mac,
     /// Ethernet address that others see in its place.
     pub substitute: Option<Mac>,
-    /// IPv4 and IPv6 addresses that the container has been given. The link-local IPv6 address that follows from the
-    /// Ethernet address is always allowed, and not listed.
+    /// IPv4 and IPv6 addresses that the container has been given. The link-local IPv6 address that
+    /// follows from the Ethernet address is always allowed, and not listed.
     pub addrs: Vec<IpAddr>,
     /// Addresses that it may use besides those.
     pub sources: Sources,
 }
 
-impl Identity {
+impl PortIdentity {
     /// Creates the identity of an interface with the given addresses.
     #[must_use]
     pub fn new(mac: Mac, addrs: impl IntoIterator<Item = IpAddr>) -> Self {
@@ -137,8 +141,8 @@ impl Identity {
         )
     }
 
-    /// Stores the identity at the interface with this index. Addresses that were stored before and are still wanted
-    /// are permitted all the time.
+    /// Stores the identity at the interface with this index. Addresses that were stored before and
+    /// are still wanted are permitted all the time.
     ///
     /// # Errors
     /// If an address cannot be stored, and so could not be validated. Nothing is changed then.
@@ -148,7 +152,8 @@ impl Identity {
         let old = link.map(|link| link.address_names).unwrap_or_default();
         let (alias, names) = self.lay_out(index, &old)?;
 
-        // New names come before the alias, and old ones go after it, so that no address that stays is ever missing.
+        // New names come before the alias, and old ones go after it, so that no address that stays
+        // is ever missing.
         nl.add_names(ACTION, index, names_only_in(&names, &old))
             .await?;
         nl.set_alias(ACTION, index, alias).await?;
@@ -156,7 +161,8 @@ impl Identity {
             .await
     }
 
-    /// Divides the addresses between the alias and alternative names. Full names in `old` are kept if possible.
+    /// Divides the addresses between the alias and alternative names. Full names in `old` are kept
+    /// if possible.
     fn lay_out(&self, index: u32, old: &[String]) -> Result<(String, Vec<String>), NetError> {
         let addrs = &self.addrs;
         // Such an address would be read as the second half of another one.
@@ -240,7 +246,8 @@ pub(crate) fn complete(link: &mut Link, names: &[Prop]) {
     }
 }
 
-/// Returns the text for as many of the first addresses as fit into `room` bytes, at least one, and the other addresses.
+/// Returns the text for as many of the first addresses as fit into `room` bytes, at least one, and
+/// the other addresses.
 fn take_fitting(
     addrs: &[IpAddr],
     room: usize,
@@ -319,15 +326,18 @@ mod tests {
             ),
         ] {
             let alias = format!("weave 0a:1b:2c:3d:4e:5f{text}");
-            let identity = Identity::new(MAC, ips(addrs));
+            let identity = PortIdentity::new(MAC, ips(addrs));
             assert_eq!(identity.to_alias(), alias);
             assert_eq!(identity.addrs, ips(addrs));
             let allowing = identity
                 .clone()
                 .seen_as(Some([2; 6]))
                 .allowing("10.1.0.0/16,fd00::7".parse().unwrap());
-            assert_eq!(Identity::from_alias(&allowing.to_alias()), Some(allowing));
-            assert_eq!(Identity::from_alias(&alias), Some(identity));
+            assert_eq!(
+                PortIdentity::from_alias(&allowing.to_alias()),
+                Some(allowing)
+            );
+            assert_eq!(PortIdentity::from_alias(&alias), Some(identity));
         }
     }
 
@@ -338,7 +348,7 @@ mod tests {
         let mut addrs = ips(&(1..=60).map(pair).collect::<String>());
         let mut old = Vec::new();
         let mut store = |addrs: &[IpAddr]| {
-            let (alias, names) = Identity::new(MAC, addrs.iter().copied())
+            let (alias, names) = PortIdentity::new(MAC, addrs.iter().copied())
                 .lay_out(7, &old)
                 .unwrap();
             assert!(alias.len() <= MAX_LEN && names.iter().all(|name| name.len() <= MAX_NAME_LEN));
@@ -351,7 +361,9 @@ mod tests {
                 &mut link,
                 &Vec::from_iter(names.into_iter().map(Prop::AltIfName)),
             );
-            let read = Identity::from_alias(&link.alias.unwrap()).unwrap().addrs;
+            let read = PortIdentity::from_alias(&link.alias.unwrap())
+                .unwrap()
+                .addrs;
             assert_eq!(BTreeSet::from_iter(&read), BTreeSet::from_iter(addrs));
             old = link.address_names;
         };
@@ -376,7 +388,7 @@ mod tests {
             ("fd12::1 ::2".to_owned(), false),
         ] {
             assert_eq!(
-                Identity::new(MAC, ips(&text)).lay_out(7, &[]).is_ok(),
+                PortIdentity::new(MAC, ips(&text)).lay_out(7, &[]).is_ok(),
                 fits,
                 "{text}"
             );
@@ -396,7 +408,7 @@ mod tests {
             "weave 0a:1b:2c:3d:4e:5f 10.0.0.1 *",
             "weave 0a:1b:2c:3d:4e:5f fd00::1/64",
         ] {
-            assert_eq!(Identity::from_alias(alias), None, "{alias}");
+            assert_eq!(PortIdentity::from_alias(alias), None, "{alias}");
         }
     }
 }

@@ -18,12 +18,12 @@ const MAX_NAME: usize = 15;
 /// Name of the nftables table for traffic between connected bridges.
 const TABLE: &str = "weave_joined";
 
-/// Connects the bridge `other` to the bridge `weave`, and exempts traffic within its subnets from masquerading.
-/// Idempotent.
+/// Connects the bridge `other` to the bridge `weave`, and exempts traffic within its subnets from
+/// masquerading. Idempotent.
 ///
 /// # Errors
-/// [`NetError::NoBridge`] if the weave bridge is missing; also if `other` is missing or not a bridge, or if the kernel
-/// refuses.
+/// [`NetError::NoBridge`] if the weave bridge is missing; also if `other` is missing or not a
+/// bridge, or if the kernel refuses.
 pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<(), NetError> {
     let ours = bridge::find(nl, weave).await?;
     let other = nl.link(other).await?;
@@ -67,7 +67,8 @@ async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetE
     let our_end = format!("{OUR_END}{id}");
     let other_end = format!("{OTHER_END}{id}");
 
-    // Maximum MTU for the end on the weave bridge, as for containers; the other bridge keeps its MTU.
+    // Maximum MTU for the end on the weave bridge, as for containers; the other bridge keeps its
+    // MTU.
     let far = LinkUnspec::new_with_name(&other_end).mtu(other.mtu).build();
     let message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
         .name(our_end.clone())
@@ -100,9 +101,10 @@ async fn connected_pairs(nl: &Netlink, ours: &Link) -> Result<Vec<(Link, Link)>,
     Ok(pairs.collect())
 }
 
-/// Installs NAT rules that keep the source address of packets within the subnet of a connected bridge. Docker
-/// masquerades packets that leave its bridge, and with `bridge-nf-call-iptables` this includes packets to the same
-/// subnet on another host. The first NAT rule that matches a connection is final, so these rules run before Docker's.
+/// Installs NAT rules that keep the source address of packets within the subnet of a connected
+/// bridge. Docker masquerades packets that leave its bridge, and with `bridge-nf-call-iptables`
+/// this includes packets to the same subnet on another host. The first NAT rule that matches a
+/// connection is final, so these rules run before Docker's.
 async fn prevent_masquerading(
     nl: &Netlink,
     ours: &Link,

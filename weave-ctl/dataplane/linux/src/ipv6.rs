@@ -1,7 +1,8 @@
-//! IPv6 addresses of containers and of the bridge, derived from ("implied by") their IPv4 addresses ([`Ipv6Range`]).
+//! IPv6 addresses of containers and of the bridge, derived from ("implied by") their IPv4 addresses
+//! ([`Ipv6Range`]).
 //!
-//! The range is stored as the alias of the weave bridge, so that commands, the daemon and Docker's plugin attach
-//! containers in the same way, even while the daemon is not running:
+//! The range is stored as the alias of the weave bridge, so that commands, the daemon and Docker's
+//! plugin attach containers in the same way, even while the daemon is not running:
 //!
 //! ```text
 //! weave ipv6 10.32.0.0/12 fd77:6561:7665::/64
@@ -19,8 +20,8 @@ use super::{NetError, Netlink, Netns};
 /// Start of the bridge's alias.
 const ALIAS_PREFIX: &str = "weave ipv6 ";
 
-/// Minimum MTU of an interface with IPv6 addresses, in bytes (RFC 8200 section 5). The kernel refuses to add IPv6
-/// addresses to an interface with a smaller MTU.
+/// Minimum MTU of an interface with IPv6 addresses, in bytes (RFC 8200 section 5). The kernel
+/// refuses to add IPv6 addresses to an interface with a smaller MTU.
 pub const MIN_MTU: u32 = weave_common::IPV6_MIN_MTU;
 
 /// Returns whether a requested MTU, in bytes, allows IPv6. 0 stands for the MTU of the bridge.
@@ -40,8 +41,8 @@ pub fn stored_range(bridge: &Link) -> Option<Ipv6Range> {
         .ok()
 }
 
-/// Returns the range from which containers get IPv6 addresses. They get none while the MTU of the bridge, which they
-/// inherit, is too small.
+/// Returns the range from which containers get IPv6 addresses. They get none while the MTU of the
+/// bridge, which they inherit, is too small.
 #[must_use]
 pub(crate) fn range_of(bridge: &Link) -> Option<Ipv6Range> {
     if bridge.mtu >= MIN_MTU {
@@ -67,8 +68,8 @@ pub(crate) fn is_implied(range: Option<Ipv6Range>, address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if range.is_some_and(|range| range.implied_by(address).is_some()))
 }
 
-/// Stores the range in the alias of the bridge; `None` removes it. An alias that other programs have set is kept if
-/// there is no range.
+/// Stores the range in the alias of the bridge; `None` removes it. An alias that other programs
+/// have set is kept if there is no range.
 ///
 /// # Errors
 /// If the kernel refuses.
@@ -86,16 +87,17 @@ pub(crate) async fn store_range(
     nl.set_alias(&action, bridge.index, alias).await
 }
 
-/// Returns whether the kernel supports IPv6: it may lack the protocol, or have been started with `ipv6.disable=1`.
+/// Returns whether the kernel supports IPv6: it may lack the protocol, or have been started with
+/// `ipv6.disable=1`.
 pub async fn is_supported(ns: &Netns) -> bool {
     ns.run(|| Path::new("/proc/sys/net/ipv6/conf").exists())
         .await
         .unwrap_or(false)
 }
 
-/// Returns the kernel settings of a container's interface before it is set up. The kernel must not give it a link-local
-/// address, through which containers of different subnets could reach each other. Router advertisements are ignored, as
-/// any container could send them.
+/// Returns the kernel settings of a container's interface before it is set up. The kernel must not
+/// give it a link-local address, through which containers of different subnets could reach each
+/// other. Router advertisements are ignored, as any container could send them.
 pub(crate) fn settings(ifname: &str) -> Vec<(String, &'static str)> {
     [
         ("addr_gen_mode", "1"),
@@ -107,7 +109,8 @@ pub(crate) fn settings(ifname: &str) -> Vec<(String, &'static str)> {
     .collect()
 }
 
-/// Adds addresses to a container's interface, and first enables IPv6 on it if any of them is an IPv6 address.
+/// Adds addresses to a container's interface, and first enables IPv6 on it if any of them is an
+/// IPv6 address.
 pub(crate) async fn add(
     guest: &Netlink,
     link: &Link,
@@ -122,8 +125,8 @@ pub(crate) async fn add(
     Ok(())
 }
 
-/// Returns the setting that enables IPv6 on a container's interface: Docker turns it off in containers whose Docker
-/// networks have none.
+/// Returns the setting that enables IPv6 on a container's interface: Docker turns it off in
+/// containers whose Docker networks have none.
 pub(crate) fn enable_setting(ifname: &str) -> (String, &'static str) {
     (format!("net/ipv6/conf/{ifname}/disable_ipv6"), "0")
 }
@@ -146,8 +149,9 @@ async fn enable(guest: &Netlink, link: &Link) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Adds the IPv6 addresses that the given addresses of a container's interface imply, and that it lacks. Returns all of
-/// these. Addresses that the container has added itself, such as floating ones, are its own business.
+/// Adds the IPv6 addresses that the given addresses of a container's interface imply, and that it
+/// lacks. Returns all of these. Addresses that the container has added itself, such as floating
+/// ones, are its own business.
 pub(crate) async fn add_implied(
     guest: &Netlink,
     link: &Link,

@@ -1,8 +1,9 @@
-//! Network configuration of the host and of containers: links, addresses, routes, firewall rules, network namespaces.
-//! The module [`process`] finds weave's own processes.
+//! Network configuration of the host and of containers: links, addresses, routes, firewall rules,
+//! network namespaces. The module [`process`] finds weave's own processes.
 //!
-//! Most functions take a [`netlink::Netlink`] or a [`netns::Netns`], which selects the network namespace. Those that
-//! access the network without such an argument use the namespace of the calling thread.
+//! Most functions take a [`netlink::Netlink`] or a [`netns::Netns`], which selects the network
+//! namespace. Those that access the network without such an argument use the namespace of the
+//! calling thread.
 
 pub mod arp;
 pub mod attach;

@@ -1,6 +1,7 @@
 //! Network devices ("links") and their addresses, through netlink.
 //!
-//! A [`Link`] is a snapshot of one device, including what weave stores in its alias and alternative names. The methods that this module adds to [`Netlink`] read and change devices and addresses.
+//! A [`Link`] is a snapshot of one device, including what weave stores in its alias and alternative
+//! names. The methods that this module adds to [`Netlink`] read and change devices and addresses.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -14,9 +15,9 @@ use rtnetlink::{AddressMessageBuilder, LinkUnspec};
 use weave_common::esp::SOURCE_PORTS;
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
-use super::bandwidth::{self, Limits};
-use super::identity::Identity;
-use super::marks::Mark;
+use super::bandwidth::{self, BandwidthLimits};
+use super::identity::PortIdentity;
+use super::marks::DeviceMark;
 use super::{Mac, NetError, Netlink, pair, underlay};
 
 /// Settings of a VXLAN device.
@@ -24,8 +25,8 @@ use super::{Mac, NetError, Netlink, pair, underlay};
 pub struct Vxlan {
     /// UDP port.
     pub port: u16,
-    /// Whether the tunnel key comes from packet metadata, IPv6 packets without UDP checksum are received, and the source
-    /// ports are those that select ESP tunnels.
+    /// Whether the tunnel key comes from packet metadata, IPv6 packets without UDP checksum are
+    /// received, and the source ports are those that select ESP tunnels.
     pub suits_fast_path: bool,
 }
 
@@ -55,8 +56,9 @@ pub struct Link {
     /// ID of the namespace of `peer`, if it differs from that of this device.
     pub peer_nsid: Option<i32>,
     /// Bridge port state, if the device is a bridge port.
-    pub port: Option<Port>,
-    /// Alias of the interface, continued by the addresses in `address_names`; see [`super::identity`].
+    pub port: Option<BridgePortInfo>,
+    /// Alias of the interface, continued by the addresses in `address_names`; see
+    /// [`super::identity`].
     pub alias: Option<String>,
     /// Alternative names with source addresses for which the kernel's alias has no room.
     pub address_names: Vec<String>,
@@ -69,21 +71,21 @@ pub struct Link {
     /// Whether an XDP program is attached.
     pub xdp: bool,
     /// Bandwidth limits, if the device is the host end of a container's interface.
-    pub bandwidth: Limits,
+    pub bandwidth: BandwidthLimits,
     /// Marks that weave has put on the device.
-    pub marks: Vec<Mark>,
+    pub marks: Vec<DeviceMark>,
     /// Whether the device is a port whose attachment has not ended yet, or was interrupted.
     pub is_unfinished: bool,
     /// Whether the device is [Docker's bridge for a named network](crate::named_bridge).
     pub is_gateway: bool,
 }
 
-/// Link group of ports that [`Link::is_unfinished`]. The kernel takes a group when it creates a device, but neither an
-/// alias nor an alternative name.
+/// Link group of ports that [`Link::is_unfinished`]. The kernel takes a group when it creates a
+/// device, but neither an alias nor an alternative name.
 pub(crate) const UNFINISHED_GROUP: u32 = 0x7765;
 
-/// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge whose name
-/// is given in `docker`.
+/// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the
+/// bridge whose name is given in `docker`.
 pub fn container_bridges<'a>(links: &'a [Link], docker: &'a str) -> impl Iterator<Item = &'a Link> {
     links
         .iter()
@@ -106,7 +108,7 @@ fn has_external_port(bridge: &Link, links: &[Link]) -> bool {
 
 /// State and options of a bridge port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Port {
+pub struct BridgePortInfo {
     /// Whether frames may leave through the port on which they arrived.
     pub hairpin: bool,
     /// Whether the port forwards frames.
@@ -119,7 +121,7 @@ pub struct Port {
     pub(crate) floods: [bool; 3],
 }
 
-impl Port {
+impl BridgePortInfo {
     /// Returns whether the bridge floods frames for unknown unicast addresses to the port.
     #[must_use]
     pub fn floods_unicast(self) -> bool {
@@ -155,7 +157,7 @@ impl Link {
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(*nsid),
                 LinkAttribute::PropList(names) => {
                     link.bandwidth = bandwidth::stored(names);
-                    link.marks = Mark::all_in(names, link.index);
+                    link.marks = DeviceMark::all_in(names, link.index);
                     link.uses_netkit = pair::is_marked(names);
                     alternative_names = names;
                 }
@@ -181,7 +183,7 @@ impl Link {
         match info {
             LinkInfo::Kind(kind) => self.kind = Some(kind.to_string()),
             LinkInfo::PortData(InfoPortData::BridgePort(data)) => {
-                let mut port = Port::default();
+                let mut port = BridgePortInfo::default();
                 for item in data {
                     match item {
                         InfoBridgePort::HairpinMode(on) => port.hairpin = *on,
@@ -231,8 +233,8 @@ impl Link {
 
     /// Returns the source addresses that are stored at the port of a container.
     #[must_use]
-    pub fn identity(&self) -> Option<Identity> {
-        Identity::from_alias(self.alias.as_deref()?)
+    pub fn identity(&self) -> Option<PortIdentity> {
+        PortIdentity::from_alias(self.alias.as_deref()?)
     }
 
     /// Returns whether the device is one end of a veth or netkit pair.
@@ -251,8 +253,8 @@ impl Link {
 /// Returns an error for names that are invalid for the kernel or in a path below `/proc/sys`.
 ///
 /// # Errors
-/// [`NetError::BadName`] unless the name has 1 to 15 visible ASCII characters other than `/` and `:`, and is
-/// neither `.` nor `..`.
+/// [`NetError::BadName`] unless the name has 1 to 15 visible ASCII characters other than `/` and
+/// `:`, and is neither `.` nor `..`.
 pub fn check_name(name: &str) -> Result<(), NetError> {
     let has_valid_bytes = name
         .bytes()
@@ -346,8 +348,8 @@ impl Netlink {
         }
     }
 
-    /// Makes [`Self::links`] ask the kernel about the selected devices. It reports no change of [`Link::xdp`] or
-    /// [`Link::refuses_gso`].
+    /// Makes [`Self::links`] ask the kernel about the selected devices. It reports no change of
+    /// [`Link::xdp`] or [`Link::refuses_gso`].
     pub async fn invalidate_links(&self, is_selected: impl Fn(&Link) -> bool) {
         if let Some(table) = &self.link_table {
             table.lock().await.invalidate(is_selected);
@@ -400,7 +402,8 @@ impl Netlink {
         Ok(ipv4(&found).collect())
     }
 
-    /// Returns the IPv6 addresses of a device in the namespace `nsid`, oldest first, without link-local ones.
+    /// Returns the IPv6 addresses of a device in the namespace `nsid`, oldest first, without
+    /// link-local ones.
     pub(crate) async fn ipv6_addresses_in(
         &self,
         nsid: Option<i32>,
@@ -425,7 +428,8 @@ impl Netlink {
             .collect())
     }
 
-    /// Returns the addresses of a device in the namespace `nsid`: IPv4 first, then IPv6 without link-local ones.
+    /// Returns the addresses of a device in the namespace `nsid`: IPv4 first, then IPv6 without
+    /// link-local ones.
     pub(crate) async fn all_addresses_in(
         &self,
         nsid: Option<i32>,
@@ -510,7 +514,8 @@ impl Netlink {
     /// Gives a device another name, and sets it up. Before Linux 6.2 it has to be down for that.
     ///
     /// # Errors
-    /// If the kernel refuses, for example because the name is taken. The device may then be left down.
+    /// If the kernel refuses, for example because the name is taken. The device may then be left
+    /// down.
     pub async fn rename(&self, link: &Link, name: &str) -> Result<(), NetError> {
         let action = format!("rename {} to {name}", link.name);
         let down = LinkUnspec::new_with_index(link.index).down().build();
@@ -653,8 +658,8 @@ fn links(answers: Vec<Message>) -> impl Iterator<Item = Link> {
     })
 }
 
-/// Returns the message that adds or removes an address. An IPv6 address is usable at once: the allocator has ensured
-/// that no other container has it.
+/// Returns the message that adds or removes an address. An IPv6 address is usable at once: the
+/// allocator has ensured that no other container has it.
 pub(crate) fn address_message(link: &Link, address: IpNetwork) -> AddressMessage {
     match address {
         IpNetwork::V4(address) => AddressMessageBuilder::<Ipv4Addr>::new()

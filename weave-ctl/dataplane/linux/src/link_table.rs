@@ -1,7 +1,8 @@
 //! Copy of a namespace's devices, so that listing them costs only as much as has changed.
 //!
-//! The kernel queues a notification before it acknowledges the change, and each listing reads that queue first. The copy is thus
-//! as recent as a dump would be. A notification only tells which device to read again.
+//! The kernel queues a notification before it acknowledges the change, and each listing reads that
+//! queue first. The copy is thus as recent as a dump would be. A notification only tells which
+//! device to read again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,8 +33,8 @@ pub(crate) struct LinkTable {
     dumped_at: Option<Instant>,
 }
 
-/// Returns whether the kernel reports a device's changes. It doesn't for one that is down, nor that the other end of a pair has
-/// moved into a container.
+/// Returns whether the kernel reports a device's changes. It doesn't for one that is down, nor that
+/// the other end of a pair has moved into a container.
 fn is_reported(link: &Link) -> bool {
     link.up && (!link.is_pair() || (link.running && link.peer_nsid.is_some()))
 }

@@ -1,6 +1,6 @@
-//! Multicast groups that interfaces have joined. A message of IGMP or MLD says *that* an interface has changed them;
-//! *which* they are is read from the kernel. So no querier is needed, no report is missed because another has suppressed
-//! it, and no container can speak for another.
+//! Multicast groups that interfaces have joined. A message of IGMP or MLD says *that* an interface
+//! has changed them; *which* they are is read from the kernel. So no querier is needed, no report
+//! is missed because another has suppressed it, and no container can speak for another.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -22,7 +22,8 @@ const MAX_LIST: usize = 256 << 10;
 /// Maximum number of messages that are read at once.
 const BATCH: usize = 1024;
 
-/// Classic BPF that keeps the two MAC addresses of IGMP, and of IPv6 with hop-by-hop options, which MLD has.
+/// Classic BPF that keeps the two MAC addresses of IGMP, and of IPv6 with hop-by-hop options, which
+/// MLD has.
 const FILTER: [(u16, u8, u8, u32); 9] = [
     (0x28, 0, 0, 12),     // Load the EtherType.
     (0x15, 0, 2, 0x0800), // IPv4?
@@ -44,9 +45,9 @@ sockopt_impl!(
 );
 
 /// Socket for the messages of IGMP and MLD that pass a bridge.
-pub struct Reports(AsyncFd<Socket>);
+pub struct MulticastReports(AsyncFd<Socket>);
 
-impl Reports {
+impl MulticastReports {
     /// Opens the socket at the bridge with this interface index.
     ///
     /// # Errors
@@ -94,7 +95,8 @@ fn cannot_receive(error: io::Error) -> NetError {
     NetError::kernel("receive IGMP and MLD", error)
 }
 
-/// Reads a list of the calling thread's network namespace. One that the kernel does not have is empty.
+/// Reads a list of the calling thread's network namespace. One that the kernel does not have is
+/// empty.
 fn list(name: &str) -> Option<String> {
     let mut text = String::new();
     match File::open(format!("/proc/thread-self/net/{name}")) {
@@ -111,7 +113,8 @@ fn list(name: &str) -> Option<String> {
     (text.len() < MAX_LIST).then_some(text)
 }
 
-/// Returns the groups of one interface from the lists `igmp` and `igmp6`, without those that everybody gets.
+/// Returns the groups of one interface from the lists `igmp` and `igmp6`, without those that
+/// everybody gets.
 fn parse(igmp: &str, igmp6: &str, index: u32) -> Option<BTreeSet<IpAddr>> {
     let index = index.to_string();
     let mut groups = BTreeSet::new();
@@ -137,7 +140,8 @@ fn parse(igmp: &str, igmp6: &str, index: u32) -> Option<BTreeSet<IpAddr>> {
     Some(groups)
 }
 
-/// Returns the groups of an interface; `None` if it may need all, because its kernel routes multicast or does not tell.
+/// Returns the groups of an interface; `None` if it may need all, because its kernel routes
+/// multicast or does not tell.
 pub async fn joined(ns: &Netns, index: u32) -> Option<BTreeSet<IpAddr>> {
     ns.run(move || read_groups(index)).await.ok()?
 }
@@ -154,8 +158,9 @@ fn read_groups(index: u32) -> Option<BTreeSet<IpAddr>> {
     parse(&list("igmp")?, &list("igmp6")?, index)
 }
 
-/// As [`joined`], for the interface of a container. It also needs all groups if the listeners may be elsewhere: on a device
-/// on top of it, in a virtual machine (which has a TAP), or in a userspace stack (which takes the addresses away).
+/// As [`joined`], for the interface of a container. It also needs all groups if the listeners may
+/// be elsewhere: on a device on top of it, in a virtual machine (which has a TAP), or in a
+/// userspace stack (which takes the addresses away).
 pub async fn joined_by_container(ns: &Netns, index: u32) -> Option<BTreeSet<IpAddr>> {
     let nl = Netlink::open(ns).await.ok()?;
     let passes_on = nl

@@ -1,5 +1,6 @@
-//! Marks on network devices: evidence of a protection that outlives weave's files and processes. A mark is an
-//! alternative name of the device (Linux 5.5), so it lasts exactly as long as the device.
+//! Marks on network devices: evidence of a protection that outlives weave's files and processes. A
+//! mark is an alternative name of the device (Linux 5.5), so it lasts exactly as long as the
+//! device.
 
 use netlink_packet_route::link::Prop;
 
@@ -8,7 +9,7 @@ use super::{NetError, Netlink};
 
 /// Fact that a mark records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum DeviceMark {
     /// On the bridge: the host was launched with a password.
     Encrypted,
     /// On a port: its container has labels.
@@ -19,10 +20,12 @@ pub enum Mark {
     Restricted,
 }
 
-impl Mark {
-    /// Returns the alternative name for a device. It contains the index, because names must be unique.
+impl DeviceMark {
+    /// Returns the alternative name for a device. It contains the index, because names must be
+    /// unique.
     ///
-    /// systemd-networkd also matches alternative names. Those of ports begin with `veth`, so that `Name=!veth*` still spares Docker's.
+    /// systemd-networkd also matches alternative names. Those of ports begin with `veth`, so that
+    /// `Name=!veth*` still spares Docker's.
     fn name(self, ifindex: u32) -> Prop {
         Prop::AltIfName(match self {
             Self::Encrypted => format!("weave-encrypted-{ifindex:x}"),

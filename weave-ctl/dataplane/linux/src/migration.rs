@@ -1,5 +1,6 @@
-//! Migration of the host between Weave Net 2 and weave, in both directions (wire.md 9.1, 9.2): removes the devices that
-//! only one of them uses and creates those that the other expects. The bridge and the attached containers are kept.
+//! Migration of the host between Weave Net 2 and weave, in both directions (wire.md 9.1, 9.2):
+//! removes the devices that only one of them uses and creates those that the other expects. The
+//! bridge and the attached containers are kept.
 
 use std::time::Duration;
 
@@ -10,12 +11,12 @@ use super::bridge::WEAVE_NET_DATAPATH;
 use super::bridge::{MIN_PORT_MTU, is_port, set_max_mtu};
 use super::firewall::nft;
 use super::link::Link;
-use super::openvswitch::{Client, devices};
+use super::openvswitch::{OvsClient, devices};
 use super::xfrm::Xfrm;
 use super::{NetError, Netlink, bridge, driver};
 
-/// Bridge end of the veth pair through which Weave Net receives frames. While Weave Net does not run, frames to
-/// addresses that the bridge has learnt on this port are lost.
+/// Bridge end of the veth pair through which Weave Net receives frames. While Weave Net does not
+/// run, frames to addresses that the bridge has learnt on this port are lost.
 pub const CAPTURE: &str = "vethwe-bridge";
 /// Far end of that pair if Weave Net captures the frames itself.
 const PCAP_END: &str = "vethwe-pcap";
@@ -26,12 +27,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for the deleted device.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Removes the devices that only Weave Net 2 uses, and returns their names. Also removes its IPsec settings, raises the
-/// MTU of container ports, and clears the forwarding table of the bridge. The entries of that table may be outdated;
-/// without them the bridge floods frames until it has learnt the addresses again.
+/// Removes the devices that only Weave Net 2 uses, and returns their names. Also removes its IPsec
+/// settings, raises the MTU of container ports, and clears the forwarding table of the bridge. The
+/// entries of that table may be outdated; without them the bridge floods frames until it has learnt
+/// the addresses again.
 ///
 /// # Errors
-/// If the kernel refuses to list, delete or change a device. A failure to remove IPsec settings is only logged.
+/// If the kernel refuses to list, delete or change a device. A failure to remove IPsec settings is
+/// only logged.
 pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static str>, NetError> {
     let mut removed = Vec::new();
     if remove_datapath(nl).await? {
@@ -67,8 +70,9 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
     Ok(removed)
 }
 
-/// Removes the IPsec settings that Weave Net 2 has left, which would block the encrypted fast path. Its datapath must
-/// be deleted first, because it would otherwise continue to send, without encryption.
+/// Removes the IPsec settings that Weave Net 2 has left, which would block the encrypted fast path.
+/// Its datapath must be deleted first, because it would otherwise continue to send, without
+/// encryption.
 async fn remove_ipsec(nl: &Netlink) -> Result<(), NetError> {
     let mut programs = vec!["iptables-nft"];
     // The legacy program would create its tables.
@@ -103,9 +107,10 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
         return Ok(false);
     }
 
-    devices::change(nl, WEAVE_NET_DATAPATH, Client::delete).await?;
+    devices::change(nl, WEAVE_NET_DATAPATH, OvsClient::delete).await?;
 
-    // The kernel deletes the VXLAN device of the datapath with a delay. Until then its UDP port is in use.
+    // The kernel deletes the VXLAN device of the datapath with a delay. Until then its UDP port is
+    // in use.
     let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
     for port in ports.iter().filter(|port| port.vxlan.is_some()) {
         while nl.link_by_index(port.index).await?.is_some() && tokio::time::Instant::now() < until {
@@ -116,7 +121,8 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
     Ok(true)
 }
 
-/// Removes the list of addresses from a port whose addresses Weave Net 2 has changed. It then counts as one of Weave Net.
+/// Removes the list of addresses from a port whose addresses Weave Net 2 has changed. It then
+/// counts as one of Weave Net.
 ///
 /// # Errors
 /// If the device is gone, or the kernel refuses the change.
@@ -152,9 +158,10 @@ pub enum WeaveNetMode {
     SleeveOnly,
 }
 
-/// Prepares the host for the launch of Weave Net 2. Removes the VXLAN devices of weave, which use the UDP port of Weave
-/// Net, and creates the datapath from which Weave Net derives the type of the existing bridge. With `no_fastdp`, or
-/// without Open vSwitch, creates the veth pair at which Weave Net captures frames instead.
+/// Prepares the host for the launch of Weave Net 2. Removes the VXLAN devices of weave, which use
+/// the UDP port of Weave Net, and creates the datapath from which Weave Net derives the type of the
+/// existing bridge. With `no_fastdp`, or without Open vSwitch, creates the veth pair at which Weave
+/// Net captures frames instead.
 ///
 /// # Errors
 /// If the bridge is missing, or the kernel refuses to delete, create or configure a device.
@@ -165,14 +172,14 @@ pub async fn to_weave_net(
 ) -> Result<WeaveNetMode, NetError> {
     let link = nl.link(bridge).await?;
     bridge::delete_vxlans(nl, &link).await?;
-    if !no_fastdp && devices::change(nl, WEAVE_NET_DATAPATH, Client::create).await? {
+    if !no_fastdp && devices::change(nl, WEAVE_NET_DATAPATH, OvsClient::create).await? {
         return Ok(WeaveNetMode::FastDatapath);
     }
 
     remove_datapath(nl).await?;
 
-    // Weave Net captures frames at this pair and requires complete checksums. Weave Net disables checksum offload in
-    // each container; weave does not, so offload is disabled at the pair.
+    // Weave Net captures frames at this pair and requires complete checksums. Weave Net disables
+    // checksum offload in each container; weave does not, so offload is disabled at the pair.
     if nl.find_link(CAPTURE).await?.is_none() {
         let pair = LinkMessageBuilder::<LinkVeth>::new(CAPTURE, PCAP_END).build();
         nl.create_link(&format!("create {CAPTURE}"), pair).await?;
@@ -190,8 +197,8 @@ pub async fn to_weave_net(
     Ok(WeaveNetMode::SleeveOnly)
 }
 
-/// Creates [`CAPTURE`] if [`to_weave_net`] has left that to Weave Net, so that it can get a filter before it carries
-/// traffic. Weave Net uses an existing pair.
+/// Creates [`CAPTURE`] if [`to_weave_net`] has left that to Weave Net, so that it can get a filter
+/// before it carries traffic. Weave Net uses an existing pair.
 ///
 /// # Errors
 /// If the bridge is missing, or the kernel refuses to create the pair.

@@ -1,7 +1,8 @@
-//! Multicast filter in a container: accepts multicast only from the container's weave subnets (control.md 4.5).
+//! Multicast filter in a container: accepts multicast only from the container's weave subnets
+//! (control.md 4.5).
 //!
-//! The rules are in one nftables table per interface, `weave-IFNAME`, which is replaced in one transaction. Without the
-//! program `nft` multicast is not filtered.
+//! The rules are in one nftables table per interface, `weave-IFNAME`, which is replaced in one
+//! transaction. Without the program `nft` multicast is not filtered.
 
 use std::fmt::Write as _;
 
@@ -12,8 +13,8 @@ use super::Netns;
 use super::expose::network_of;
 use super::firewall::nft;
 
-/// IPv6 multicast that is accepted from any source. Routers and switches send it from link-local addresses, and
-/// duplicate address detection from `::`.
+/// IPv6 multicast that is accepted from any source. Routers and switches send it from link-local
+/// addresses, and duplicate address detection from `::`.
 const ESSENTIAL: &str =
     "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, mld-listener-query }";
 
@@ -120,7 +121,8 @@ mod tests {
             .map(|out| String::from_utf8(out.stdout).unwrap())
             .unwrap()
         };
-        // The second subnet is within the first: an nftables interval set would refuse such overlaps.
+        // The second subnet is within the first: an nftables interval set would refuse such
+        // overlaps.
         let one = "10.32.0.5/12".parse().unwrap();
         let two = "10.33.0.5/24".parse().unwrap();
         accept_only_from(&ns, "ethwe", &[one, two]).await;

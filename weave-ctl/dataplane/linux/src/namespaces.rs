@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::PathBuf;
 
-pub use self::finder::Finder;
+pub use self::finder::NamespaceFinder;
 use super::container::{Container, anonymous_id, path_of_pid, resolve};
 use super::netns::{NAME_DIRS, NetnsId};
 use super::{Netlink, Netns};
 
-/// Namespace that has a name or a process. It is not open: a host may have more namespaces than weave may open files,
-/// and an open namespace outlives its container.
-pub struct Found {
+/// Namespace that has a name or a process. It is not open: a host may have more namespaces than
+/// weave may open files, and an open namespace outlives its container.
+pub struct FoundNamespace {
     /// Identity of the namespace.
     pub id: NetnsId,
     name: Option<String>,
@@ -22,9 +22,9 @@ pub struct Found {
     runtime_id: Option<String>,
 }
 
-impl Found {
-    /// Opens the container; `None` if it has ended. It has its lowest process ID, and is called by the ID of its runtime,
-    /// else by the namespace's name, else by that process.
+impl FoundNamespace {
+    /// Opens the container; `None` if it has ended. It has its lowest process ID, and is called by
+    /// the ID of its runtime, else by the namespace's name, else by that process.
     #[must_use]
     pub fn open(&self) -> Option<Container> {
         let by_name = self
@@ -50,7 +50,7 @@ impl Found {
     }
 }
 
-fn list() -> Vec<Found> {
+fn list() -> Vec<FoundNamespace> {
     let names = named().map(|(name, path)| (path, Some(name), None));
     let processes = pids()
         .into_iter()
@@ -62,7 +62,7 @@ fn list() -> Vec<Found> {
         let Ok(id) = fs::metadata(path).map(|file| NetnsId::of(&file)) else {
             continue;
         };
-        let found = all.entry(id).or_insert(Found {
+        let found = all.entry(id).or_insert(FoundNamespace {
             id,
             name,
             pids: Vec::new(),
@@ -70,7 +70,8 @@ fn list() -> Vec<Found> {
         });
         found.pids.extend(pid);
         if let (None, Some(pid)) = (&found.runtime_id, pid) {
-            // The ID of the container in which weave itself runs is also in the cgroups of nested processes.
+            // The ID of the container in which weave itself runs is also in the cgroups of nested
+            // processes.
             found.runtime_id = runtime_id(&live_thread(pid)).filter(|id| Some(id) != own.as_ref());
         }
     }
@@ -100,8 +101,8 @@ fn pids() -> Vec<u32> {
     pids
 }
 
-/// Returns the directory below `/proc` that describes a process. A process can end its first thread and go on, and the
-/// kernel then shows its namespaces and cgroups only for the other threads.
+/// Returns the directory below `/proc` that describes a process. A process can end its first thread
+/// and go on, and the kernel then shows its namespaces and cgroups only for the other threads.
 pub(super) fn live_thread(pid: u32) -> String {
     let first = pid.to_string();
     if has_namespace(&first) {
@@ -125,15 +126,15 @@ fn runtime_id(pid: &str) -> Option<String> {
     id_in_cgroup(&fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
 }
 
-/// Returns whether a process belongs to the container with this full ID. A process ID from another PID namespace or
-/// another host belongs to a different process here.
+/// Returns whether a process belongs to the container with this full ID. A process ID from another
+/// PID namespace or another host belongs to a different process here.
 #[must_use]
 pub fn belongs_to(pid: u32, id: &str) -> bool {
     runtime_id(&live_thread(pid)).is_some_and(|found| found == id)
 }
 
-/// Returns the last container ID in the first line of `/proc/PID/cgroup` that has one: `/docker/ID`,
-/// `/system.slice/docker-ID.scope`, `…/cri-containerd-ID.scope`.
+/// Returns the last container ID in the first line of `/proc/PID/cgroup` that has one:
+/// `/docker/ID`, `/system.slice/docker-ID.scope`, `…/cri-containerd-ID.scope`.
 fn id_in_cgroup(text: &str) -> Option<String> {
     text.lines().find_map(|line| {
         line.rsplit(|c: char| !c.is_ascii_alphanumeric())
@@ -143,11 +144,12 @@ fn id_in_cgroup(text: &str) -> Option<String> {
 }
 
 /// Returns all namespaces that have a name or a process. Reads all of `/proc`.
-pub async fn all() -> Vec<Found> {
+pub async fn all() -> Vec<FoundNamespace> {
     tokio::task::spawn_blocking(list).await.unwrap_or_default()
 }
 
-/// Returns the namespaces of the processes of the container with this full ID. Reads all of `/proc`.
+/// Returns the namespaces of the processes of the container with this full ID. Reads all of
+/// `/proc`.
 pub async fn of_container(id: &str) -> Vec<Netns> {
     let mut found = all().await;
     found.retain(|namespace| namespace.runtime_id.as_deref() == Some(id));
@@ -157,10 +159,11 @@ pub async fn of_container(id: &str) -> Vec<Netns> {
         .collect()
 }
 
-/// Containers by the ID that a host's namespace has assigned to their namespaces (`Link::peer_nsid`).
+/// Containers by the ID that a host's namespace has assigned to their namespaces
+/// (`Link::peer_nsid`).
 pub struct ByNsid<'a> {
     nl: &'a Netlink,
-    known: HashMap<i32, Found>,
+    known: HashMap<i32, FoundNamespace>,
 }
 
 /// Lists the containers of the host of `nl`. Reads all of `/proc`.
@@ -174,7 +177,7 @@ pub async fn by_nsid(nl: &Netlink) -> ByNsid<'_> {
     ByNsid { nl, known }
 }
 
-async fn open_with_nsid(nl: &Netlink, found: &Found) -> Option<(i32, Container)> {
+async fn open_with_nsid(nl: &Netlink, found: &FoundNamespace) -> Option<(i32, Container)> {
     let container = found.open()?;
     Some((nl.nsid_of(&container.ns).await.ok()??, container))
 }

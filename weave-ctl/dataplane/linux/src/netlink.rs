@@ -27,18 +27,20 @@ const NLM_F_DUMP_INTR: u16 = 0x10;
 const DUMP_ATTEMPTS: usize = 5;
 
 /// The kernel's response to one request.
-struct Response {
+struct NetlinkResponse {
     answers: Vec<Message>,
     /// Whether the objects of a dump changed while it was read.
     interrupted: bool,
 }
 
-/// Netlink connection to one network namespace. Cheap to clone; the last clone closes the connection.
+/// Netlink connection to one network namespace. Cheap to clone; the last clone closes the
+/// connection.
 #[derive(Clone, Debug)]
 pub struct Netlink {
     handle: Handle,
     ns: Netns,
-    /// Serialises dumps: the kernel allows one at a time per socket and refuses others with `EBUSY`.
+    /// Serialises dumps: the kernel allows one at a time per socket and refuses others with
+    /// `EBUSY`.
     dumping: Arc<Mutex<()>>,
     /// See [`Self::with_link_table`].
     pub(crate) link_table: Option<Arc<Mutex<LinkTable>>>,
@@ -54,8 +56,8 @@ impl Netlink {
         Ok(self.request(action, 0, message).await?.answers)
     }
 
-    /// Reads all objects that match. A dump whose objects changed meanwhile is repeated; after [`DUMP_ATTEMPTS`] the
-    /// last one is returned as it is.
+    /// Reads all objects that match. A dump whose objects changed meanwhile is repeated; after
+    /// [`DUMP_ATTEMPTS`] the last one is returned as it is.
     pub(crate) async fn dump(
         &self,
         action: &str,
@@ -149,7 +151,8 @@ impl Netlink {
         })
     }
 
-    /// Keeps a copy of the devices, from which this connection and its clones list them. For a process that does so often.
+    /// Keeps a copy of the devices, from which this connection and its clones list them. For a
+    /// process that does so often.
     ///
     /// # Errors
     /// If the namespace cannot be entered, or the netlink socket cannot be opened.
@@ -168,14 +171,14 @@ impl Netlink {
         &self.ns
     }
 
-    /// Sends one request. Returns all messages of the reply, and whether it is a dump whose objects changed meanwhile.
-    /// `action` is used in the error message "cannot ACTION: …".
+    /// Sends one request. Returns all messages of the reply, and whether it is a dump whose objects
+    /// changed meanwhile. `action` is used in the error message "cannot ACTION: …".
     async fn request(
         &self,
         action: &str,
         flags: u16,
         message: Message,
-    ) -> Result<Response, NetError> {
+    ) -> Result<NetlinkResponse, NetError> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
         let mut handle = self.handle.clone();
@@ -197,13 +200,14 @@ impl Netlink {
             }
         }
 
-        Ok(Response {
+        Ok(NetlinkResponse {
             answers,
             interrupted,
         })
     }
 
-    /// Returns the ID that this namespace has assigned to `other`; `None` if no device connects the two.
+    /// Returns the ID that this namespace has assigned to `other`; `None` if no device connects the
+    /// two.
     ///
     /// # Errors
     /// If the kernel refuses.

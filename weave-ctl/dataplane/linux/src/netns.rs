@@ -1,6 +1,7 @@
 //! Network namespaces: opens them, identifies them and runs code inside them.
 //!
-//! A [`Netns`] keeps its namespace open. Code enters the namespace only on a new thread, so the threads of the async runtime never change theirs.
+//! A [`Netns`] keeps its namespace open. Code enters the namespace only on a new thread, so the
+//! threads of the async runtime never change theirs.
 
 use std::fs::File;
 use std::future::Future;
@@ -84,7 +85,8 @@ impl Netns {
         Self::from_file(file).map_err(missing)
     }
 
-    /// Opens a namespace file by its path in another process, whose root directory is `root` (`/proc/PID/root`).
+    /// Opens a namespace file by its path in another process, whose root directory is `root`
+    /// (`/proc/PID/root`).
     ///
     /// # Errors
     /// [`NetError::NoNamespace`] if the file cannot be opened, or is not a network namespace.
@@ -142,7 +144,8 @@ impl Netns {
     /// Opens a namespace created with `ip netns add NAME`.
     ///
     /// # Errors
-    /// [`NetError::NoNamespace`] if the name is invalid, or no namespace of that name can be opened.
+    /// [`NetError::NoNamespace`] if the name is invalid, or no namespace of that name can be
+    /// opened.
     pub fn named(name: &str) -> Result<Self, NetError> {
         if name.is_empty() || name.contains('/') || name.starts_with('.') {
             return Err(NetError::NoNamespace {
@@ -158,14 +161,15 @@ impl Netns {
         Self::open(&first)
     }
 
-    /// Returns the identity of the namespace, which is unique on this host while the namespace exists.
+    /// Returns the identity of the namespace, which is unique on this host while the namespace
+    /// exists.
     #[must_use]
     pub fn id(&self) -> NetnsId {
         self.id
     }
 
-    /// Runs `work` inside the namespace on a new thread, so that no other code runs in the wrong namespace. Child
-    /// processes inherit the namespace.
+    /// Runs `work` inside the namespace on a new thread, so that no other code runs in the wrong
+    /// namespace. Child processes inherit the namespace.
     ///
     /// # Errors
     /// If the thread cannot start or enter the namespace, or `work` panics.
@@ -232,7 +236,8 @@ impl Netns {
             .map_err(|e| NetError::kernel(action, e))
     }
 
-    /// Returns a number that no other namespace has had since the boot, unlike the inode number; 0 before Linux 5.14.
+    /// Returns a number that no other namespace has had since the boot, unlike the inode number; 0
+    /// before Linux 5.14.
     ///
     /// # Errors
     /// If the namespace cannot be entered.
@@ -248,7 +253,8 @@ impl Netns {
         let mut length = 8;
         let fd = socket.as_raw_fd();
         let value = (&raw mut cookie).cast();
-        // SAFETY: the descriptor is open, and `length` is the size of `cookie`. A failure leaves both unchanged.
+        // SAFETY: the descriptor is open, and `length` is the size of `cookie`. A failure leaves
+        // both unchanged.
         unsafe {
             libc::getsockopt(
                 fd,
@@ -262,8 +268,8 @@ impl Netns {
         Ok(cookie)
     }
 
-    /// Writes kernel settings, given as paths below `/proc/sys/`. Missing files are ignored: IPv6 may be disabled, and
-    /// the settings depend on the kernel version.
+    /// Writes kernel settings, given as paths below `/proc/sys/`. Missing files are ignored: IPv6
+    /// may be disabled, and the settings depend on the kernel version.
     pub(crate) async fn sysctl(
         &self,
         settings: Vec<(String, &'static str)>,

@@ -1,4 +1,5 @@
-//! Encoding of netlink requests to nftables (`linux/netfilter/nfnetlink.h`). Numbers in attributes are big-endian.
+//! Encoding of netlink requests to nftables (`linux/netfilter/nfnetlink.h`). Numbers in attributes
+//! are big-endian.
 
 use std::io;
 
@@ -22,7 +23,8 @@ pub(crate) async fn send(
         })
         .await?;
 
-    // The change is already in force. Close the socket in the background, because that blocks for about 10 ms while the kernel frees the old rules.
+    // The change is already in force. Close the socket in the background, because that blocks for
+    // about 10 ms while the kernel frees the old rules.
     tokio::task::spawn_blocking(move || drop(socket));
     Ok(())
 }
@@ -43,7 +45,8 @@ pub(crate) fn has_table(socket: &Socket, family: u8, name: &str) -> io::Result<b
     }
 }
 
-/// Returns a netlink request for nftables. `resource`: the `res_id` of `struct nfgenmsg`, in host byte order.
+/// Returns a netlink request for nftables. `resource`: the `res_id` of `struct nfgenmsg`, in host
+/// byte order.
 pub(crate) fn message(
     kind: u16,
     flags: u16,
@@ -135,7 +138,8 @@ pub(crate) mod kernel {
     pub(crate) const IPV4: u8 = 2;
 }
 
-/// Types of attributes, `NFTA_*` in `nf_tables.h`. `SREG` is the register that an expression reads, and `DREG` the one that it writes.
+/// Types of attributes, `NFTA_*` in `nf_tables.h`. `SREG` is the register that an expression reads,
+/// and `DREG` the one that it writes.
 pub(crate) mod nfta {
     /// Name of the table, in the messages of tables, chains and rules alike.
     pub(crate) const TABLE: u16 = 1;

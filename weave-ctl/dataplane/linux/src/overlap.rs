@@ -9,11 +9,12 @@ use weave_types::address::IpNetwork;
 
 use super::{NetError, Netlink, underlay};
 
-/// Shortest prefix of a route that leads to a particular network. VPNs split their default route into shorter ones.
+/// Shortest prefix of a route that leads to a particular network. VPNs split their default route
+/// into shorter ones.
 const MIN_SPECIFIC_PREFIX: u8 = 8;
 
-/// Returns the routes in the main table that have the family of `like`, without those through the devices in `ignore` or the
-/// gateways of named networks.
+/// Returns the routes in the main table that have the family of `like`, without those through the
+/// devices in `ignore` or the gateways of named networks.
 async fn foreign_routes(
     nl: &Netlink,
     like: IpNetwork,
@@ -34,8 +35,8 @@ async fn foreign_routes(
 }
 
 fn is_ignored(route: &RouteMessage, interfaces: &[u32]) -> bool {
-    // Many hosts have an `unreachable` route for all unique local addresses (RFC 4193 section 4.3), which cannot
-    // conflict.
+    // Many hosts have an `unreachable` route for all unique local addresses (RFC 4193 section 4.3),
+    // which cannot conflict.
     let leads_nowhere = route.header.address_family == AddressFamily::Inet6
         && route.header.kind != RouteType::Unicast;
 
@@ -80,13 +81,15 @@ fn router(route: &RouteMessage) -> Option<IpNetwork> {
         })
 }
 
-/// Returns an error if an allocation range would hide a destination of the host: a network that it has a route to, or a router.
-/// Routes through the devices in `ignore` are allowed.
+/// Returns an error if an allocation range would hide a destination of the host: a network that it
+/// has a route to, or a router. Routes through the devices in `ignore` are allowed.
 ///
-/// A wider route, such as a VPN's for 10.0.0.0/8, doesn't show that anything uses the range, and so is no conflict.
+/// A wider route, such as a VPN's for 10.0.0.0/8, doesn't show that anything uses the range, and so
+/// is no conflict.
 ///
 /// # Errors
-/// [`NetError::NetworkOverlap`] with the first such destination. Also fails if the routes cannot be listed.
+/// [`NetError::NetworkOverlap`] with the first such destination. Also fails if the routes cannot be
+/// listed.
 pub async fn check_network(
     nl: &Netlink,
     network: IpNetwork,
@@ -106,12 +109,12 @@ pub async fn check_network(
     }
 }
 
-/// Returns an error if an address given by the user is within a route of the host. An address without host bits is
-/// also checked as a network, as in [`check_network`].
+/// Returns an error if an address given by the user is within a route of the host. An address
+/// without host bits is also checked as a network, as in [`check_network`].
 ///
 /// # Errors
-/// [`NetError::AddressOverlap`] or [`NetError::NetworkOverlap`] with the first such route. Also fails if the routes cannot be
-/// listed.
+/// [`NetError::AddressOverlap`] or [`NetError::NetworkOverlap`] with the first such route. Also
+/// fails if the routes cannot be listed.
 pub async fn check_address(
     nl: &Netlink,
     given: IpNetwork,
@@ -154,7 +157,8 @@ pub async fn cut_off_peer(
             continue;
         }
 
-        // Check the route to the peer's router too. If that is diverted, reverse-path filtering drops the router's ARP requests.
+        // Check the route to the peer's router too. If that is diverted, reverse-path filtering
+        // drops the router's ARP requests.
         let router = path.and_then(|path| path.gateway);
         if is_diverted(peer, given, &narrower)
             || router.is_some_and(|router| is_diverted(router, given, &narrower))
@@ -166,7 +170,8 @@ pub async fn cut_off_peer(
     Ok(None)
 }
 
-/// Returns whether traffic to `ip` would take another way if the bridge had the address `given`. `narrower` holds the routes of the host that take precedence over the bridge's.
+/// Returns whether traffic to `ip` would take another way if the bridge had the address `given`.
+/// `narrower` holds the routes of the host that take precedence over the bridge's.
 fn is_diverted(ip: IpAddr, given: IpNetwork, narrower: &[IpNetwork]) -> bool {
     ip == given.ip() || (given.contains(ip) && !narrower.iter().any(|route| route.contains(ip)))
 }

@@ -1,8 +1,8 @@
-//! Pair of interfaces between a container and the bridge: veth, or netkit, which lets a BPF program send frames to
-//! other hosts without a queue in between (docs/reference/kernels.md).
+//! Pair of interfaces between a container and the bridge: veth, or netkit, which lets a BPF program
+//! send frames to other hosts without a queue in between (docs/reference/kernels.md).
 //!
-//! The daemon's choice is stored as an alternative name of the bridge, so that commands, CNI and Docker's plugin create
-//! the same kind.
+//! The daemon's choice is stored as an alternative name of the bridge, so that commands, CNI and
+//! Docker's plugin create the same kind.
 
 use netlink_packet_route::link::{
     InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkMessage, NetkitMode, Prop,
@@ -13,10 +13,11 @@ use super::bridge::{MAX_MTU, is_port};
 use super::link::{Link, check_name};
 use super::{Mac, NetError, Netlink};
 
-/// Maximum size of a GSO packet from a container, in bytes: the maximum of IPv4 less 64 bytes for the outer headers,
-/// rounded down to a multiple of 64.
+/// Maximum size of a GSO packet from a container, in bytes: the maximum of IPv4 less 64 bytes for
+/// the outer headers, rounded down to a multiple of 64.
 pub(crate) const GUEST_GSO_MAX: u32 = 65_408;
-/// Alternative name of a bridge whose new ports are netkit pairs. The interface index follows, as names must be unique.
+/// Alternative name of a bridge whose new ports are netkit pairs. The interface index follows, as
+/// names must be unique.
 const ALT_NAME_PREFIX: &str = "weave-with-netkit-ports-";
 
 /// Returns whether the alternative names of a bridge select netkit.
@@ -26,16 +27,19 @@ pub(crate) fn is_marked(names: &[Prop]) -> bool {
         .any(|name| matches!(name, Prop::AltIfName(name) if name.starts_with(ALT_NAME_PREFIX)))
 }
 
-/// Returns whether the kernel has netkit devices that can be bridge ports. Those of Linux 6.7 to 6.9 refuse MAC
-/// addresses (commit d6fe532b7499), and misclassify the packet type (commit 3998d184267d, of the same series).
+/// Returns whether the kernel has netkit devices that can be bridge ports. Those of Linux 6.7 to
+/// 6.9 refuse MAC addresses (commit d6fe532b7499), and misclassify the packet type (commit
+/// 3998d184267d, of the same series).
 pub async fn has_netkit(nl: &Netlink) -> bool {
-    // Nothing is created: the kernel finds the invalid mode after it has accepted the kind and the address.
+    // Nothing is created: the kernel finds the invalid mode after it has accepted the kind and the
+    // address.
     let probe = LinkNetkit::new("weaveprobe0", "weaveprobe1", NetkitMode::Other(u32::MAX))
         .address(vec![2, 0, 0, 0, 0, 1])
         .build();
     let answer = nl.create_link("probe for netkit", probe).await;
 
-    // The error is ERANGE since Linux 6.13 (commit 0ebe224ffce8), which finds the invalid mode earlier.
+    // The error is ERANGE since Linux 6.13 (commit 0ebe224ffce8), which finds the invalid mode
+    // earlier.
     answer.is_err_and(|error| matches!(error.errno(), Some(libc::EINVAL | libc::ERANGE)))
 }
 
@@ -74,10 +78,10 @@ pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
         .collect())
 }
 
-/// Creates a pair whose container end is `guest`. The host end is a bridge port from the start and has the maximum MTU:
-/// packets too big for the overlay must reach the BPF program, which replies with ICMP, instead of being dropped within
-/// the pair. The names are those of the host end and, for error messages, of the container end. `group` is the link group
-/// of the host end.
+/// Creates a pair whose container end is `guest`. The host end is a bridge port from the start and
+/// has the maximum MTU: packets too big for the overlay must reach the BPF program, which replies
+/// with ICMP, instead of being dropped within the pair. The names are those of the host end and,
+/// for error messages, of the container end. `group` is the link group of the host end.
 pub(crate) async fn create(
     nl: &Netlink,
     bridge: &Link,
@@ -116,8 +120,8 @@ pub(crate) async fn create(
     })
 }
 
-/// Builds the message for an end with one queue. By default veth creates a queue for each CPU, and waits for an RCU
-/// grace period when it removes all but one.
+/// Builds the message for an end with one queue. By default veth creates a queue for each CPU, and
+/// waits for an RCU grace period when it removes all but one.
 fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
     end.append_extra_attribute(LinkAttribute::NumTxQueues(1))
         .append_extra_attribute(LinkAttribute::NumRxQueues(1))

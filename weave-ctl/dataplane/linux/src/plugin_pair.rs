@@ -1,12 +1,12 @@
-//! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces; Docker moves one end
-//! into the container, renames it to `ethwe0`, and sets its address.
+//! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces;
+//! Docker moves one end into the container, renames it to `ethwe0`, and sets its address.
 
 use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::LinkUnspec;
 use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::identity::Identity;
+use super::identity::PortIdentity;
 use super::link::Link;
 use super::{Mac, NetError, Netlink, Netns, arp, bridge, ipv6, pair};
 
@@ -20,14 +20,15 @@ const HIDDEN_END: &str = "vethwh";
 pub const GUEST_PREFIX: &str = "ethwe";
 /// Name prefix that runtimes use for their own interfaces.
 pub const RUNTIME_PREFIX: &str = "eth";
-/// Link group of the container ends. Unlike name and index, it stays the same when Docker moves them.
+/// Link group of the container ends. Unlike name and index, it stays the same when Docker moves
+/// them.
 pub(crate) const GUEST_GROUP: u32 = 0x7767;
 /// Number of characters of Docker's endpoint ID in interface names.
 const ID_LENGTH: usize = 9;
 
 /// Pair that Docker has set up in a container.
 #[derive(Debug)]
-pub struct Interface {
+pub struct PluginInterface {
     /// Host end.
     pub port: Link,
     /// Container end.
@@ -40,7 +41,7 @@ pub struct Interface {
 ///
 /// # Errors
 /// If the kernel refuses.
-pub async fn interfaces(host: &Netlink, guest: &Netlink) -> Result<Vec<Interface>, NetError> {
+pub async fn interfaces(host: &Netlink, guest: &Netlink) -> Result<Vec<PluginInterface>, NetError> {
     let mut all = Vec::new();
     for port in host.links_into(guest.ns()).await? {
         if port.name.starts_with(HOST_END)
@@ -50,7 +51,7 @@ pub async fn interfaces(host: &Netlink, guest: &Netlink) -> Result<Vec<Interface
             && link.peer == Some(port.index)
         {
             let addresses = guest.all_addresses_in(None, link.index).await?;
-            all.push(Interface {
+            all.push(PluginInterface {
                 port,
                 link,
                 addresses,
@@ -93,7 +94,8 @@ pub async fn reveal(nl: &Netlink, port: &str) -> Result<(), NetError> {
     rename(nl, &hidden_end(port), &guest_end(port)).await
 }
 
-/// Renames a device, if it exists. Unlike [`Netlink::rename`], this leaves the device down, so that the host does not use it.
+/// Renames a device, if it exists. Unlike [`Netlink::rename`], this leaves the device down, so that
+/// the host does not use it.
 async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
     let Some(link) = nl.find_link(from).await? else {
         return Ok(());
@@ -104,11 +106,12 @@ async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
         .await
 }
 
-/// Creates a pair and adds the host end `port` to the bridge. `addrs`: addresses that Docker will set; the container may
-/// use only these and the IPv6 addresses that they imply.
+/// Creates a pair and adds the host end `port` to the bridge. `addrs`: addresses that Docker will
+/// set; the container may use only these and the IPv6 addresses that they imply.
 ///
 /// # Errors
-/// If the bridge is missing, the names are in use, or the kernel refuses. The pair is then removed again.
+/// If the bridge is missing, the names are in use, or the kernel refuses. The pair is then removed
+/// again.
 pub async fn create(
     nl: &Netlink,
     bridge: &str,
@@ -136,7 +139,7 @@ pub async fn create(
         )
         .await?;
 
-        Identity::new(mac, addrs.iter().map(IpNetwork::ip))
+        PortIdentity::new(mac, addrs.iter().map(IpNetwork::ip))
             .seen_as(substitute_mac)
             .write(nl, host.index)
             .await?;
@@ -152,8 +155,9 @@ pub async fn create(
     prepared
 }
 
-/// Adds the IPv6 addresses that the container end of `port` lacks after Docker has set it up, announces all addresses,
-/// and sets short timeouts for neighbours (control.md 4.5, step 5). `range` determines the IPv6 addresses.
+/// Adds the IPv6 addresses that the container end of `port` lacks after Docker has set it up,
+/// announces all addresses, and sets short timeouts for neighbours (control.md 4.5, step 5).
+/// `range` determines the IPv6 addresses.
 ///
 /// # Errors
 /// If the container has ended, or the kernel refuses.

@@ -1,10 +1,10 @@
-//! Problems of this process that no caller is waiting to hear of. The daemon's report has them, so `weave status` and `weave doctor`
-//! show each one until it ends.
+//! Problems of this process that no caller is waiting to hear of. The daemon's report has them, so
+//! `weave status` and `weave doctor` show each one until it ends.
 //!
 //! | Problem | Recorded with | Ends |
 //! |---|---|---|
 //! | a container or network is at fault, and Docker can't tell its user | [`set_notice`] | when its owner withdraws it |
-//! | a container runs without a [`Feature`] | [`Feature::record`] | when that works, or the container's port is gone |
+//! | a container runs without a [`ContainerFeature`] | [`ContainerFeature::record`] | when that works, or the container's port is gone |
 //! | another program doesn't answer | [`crate::time_limit::within`] | when it answers, or after five minutes |
 
 use std::collections::BTreeMap;
@@ -23,15 +23,16 @@ const MAX_NOTICES: usize = 100;
 /// Time after which a timeout is no longer reported, if the program has not been called again.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 
-static REGISTRY: Mutex<BTreeMap<Subject, Problem>> = Mutex::new(BTreeMap::new());
+static REGISTRY: Mutex<BTreeMap<ProblemSubject, Problem>> = Mutex::new(BTreeMap::new());
 
 /// What a problem is about. A new problem replaces the earlier one with the same subject.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
+enum ProblemSubject {
     /// ID or name of a container or network.
     Named(String),
-    /// Feature at the port with this index. Unlike names and namespaces, the kernel doesn't reuse indices.
-    Feature(Feature, u32),
+    /// Feature at the port with this index. Unlike names and namespaces, the kernel doesn't reuse
+    /// indices.
+    Feature(ContainerFeature, u32),
     Program(String),
 }
 
@@ -40,7 +41,7 @@ enum Subject {
 pub enum Problem {
     Notice(Notice),
     Degraded {
-        feature: Feature,
+        feature: ContainerFeature,
         /// Interface index of the container's port.
         port: u32,
         reason: String,
@@ -63,15 +64,16 @@ impl Problem {
 
 /// Something that weave does for a container. The module that provides it defines it as a constant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Feature {
+pub struct ContainerFeature {
     /// Consequence of its absence.
     pub effect: &'static str,
     /// Remedy, for the user.
     pub advice: &'static str,
 }
 
-impl Feature {
-    /// Records the latest attempt to provide the feature to the container behind a port of any kind.
+impl ContainerFeature {
+    /// Records the latest attempt to provide the feature to the container behind a port of any
+    /// kind.
     pub fn record(self, port: &str, outcome: Result<(), impl Display>) {
         if outcome.is_ok() && lock().is_empty() {
             return;
@@ -84,7 +86,7 @@ impl Feature {
 
     /// As [`Self::record`], for the port with this index.
     pub fn record_at(self, port: u32, outcome: Result<(), impl Display>) {
-        let subject = Subject::Feature(self, port);
+        let subject = ProblemSubject::Feature(self, port);
 
         let Err(error) = outcome else {
             lock().remove(&subject);
@@ -108,9 +110,10 @@ impl Feature {
     }
 }
 
-/// Replaces or removes the notice about a container or network. Returns whether there is a notice that is new.
+/// Replaces or removes the notice about a container or network. Returns whether there is a notice
+/// that is new.
 pub fn set_notice(subject: &str, notice: Option<Notice>) -> bool {
-    let subject = Subject::Named(subject.to_owned());
+    let subject = ProblemSubject::Named(subject.to_owned());
 
     let Some(mut notice) = notice else {
         lock().remove(&subject);
@@ -123,14 +126,14 @@ pub fn set_notice(subject: &str, notice: Option<Notice>) -> bool {
 
     let others = lock()
         .keys()
-        .filter(|other| matches!(other, Subject::Named(_)) && **other != subject)
+        .filter(|other| matches!(other, ProblemSubject::Named(_)) && **other != subject)
         .count();
     others < MAX_NOTICES && insert(subject, Problem::Notice(notice))
 }
 
 /// Records whether the latest call of a program has timed out.
 pub(crate) fn set_timeout(program: &str, error: Option<TimedOut>) {
-    let subject = Subject::Program(program.to_owned());
+    let subject = ProblemSubject::Program(program.to_owned());
 
     match error {
         Some(error) => drop(insert(
@@ -151,15 +154,15 @@ pub fn all() -> Vec<Problem> {
 }
 
 /// Returns whether the problem is new.
-fn insert(subject: Subject, problem: Problem) -> bool {
+fn insert(subject: ProblemSubject, problem: Problem) -> bool {
     current().insert(subject, problem.clone()) != Some(problem)
 }
 
-fn lock() -> MutexGuard<'static, BTreeMap<Subject, Problem>> {
+fn lock() -> MutexGuard<'static, BTreeMap<ProblemSubject, Problem>> {
     REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn current() -> MutexGuard<'static, BTreeMap<Subject, Problem>> {
+fn current() -> MutexGuard<'static, BTreeMap<ProblemSubject, Problem>> {
     let mut registry = lock();
     registry.retain(|_, problem| !problem.has_ended());
 
@@ -174,7 +177,8 @@ fn is_gone(index: u32) -> bool {
     found.is_null() && matches!(Errno::last(), Errno::ENXIO | Errno::ENODEV)
 }
 
-/// Joins the lines of an error message, because a finding must fit on one line. Indented lines are meant to be copied, so a semicolon marks where each one ends.
+/// Joins the lines of an error message, because a finding must fit on one line. Indented lines are
+/// meant to be copied, so a semicolon marks where each one ends.
 fn one_line(text: &str) -> String {
     let mut joined = String::new();
     let mut separator = "";
@@ -201,7 +205,7 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn a_feature_is_missing_until_it_works_or_its_port_is_gone() {
-        const NAMES: Feature = Feature {
+        const NAMES: ContainerFeature = ContainerFeature {
             effect: "no names",
             advice: "",
         };

@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
-use super::identity::Identity;
+use super::identity::PortIdentity;
 use super::link::Link;
 use super::range_change::RangeChange;
 use super::{Mac, NetError, Netlink, Netns, bridge, ipv6, namespaces};
@@ -47,8 +47,8 @@ fn all_addresses(cidrs: &[Cidr], ipv6: &[Ipv6Network]) -> Vec<IpNetwork> {
 pub struct AttachedContainer {
     /// Identifier of the container in IPAM (see [`super::container::Container::id`]).
     pub id: String,
-    /// Name of the container that commands accept as an argument: twelve digits of a Docker ID, `netns:NAME` or
-    /// `pid:N`.
+    /// Name of the container that commands accept as an argument: twelve digits of a Docker ID,
+    /// `netns:NAME` or `pid:N`.
     pub display: String,
     /// ID of the container's network namespace in that of the host.
     pub netns_id: i32,
@@ -69,10 +69,12 @@ impl AttachedContainer {
     }
 }
 
-/// Returns the weave interfaces of one container; [`NetError::NotAttached`] if the bridge is missing (cli.md 4.14).
+/// Returns the weave interfaces of one container; [`NetError::NotAttached`] if the bridge is
+/// missing (cli.md 4.14).
 ///
 /// # Errors
-/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
+/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be
+/// read.
 pub async fn attached(
     nl: &Netlink,
     bridge: &str,
@@ -104,10 +106,12 @@ pub async fn host_ends(nl: &Netlink, ns: &Netns) -> Result<Vec<Link>, NetError> 
     Ok(links)
 }
 
-/// Returns the weave interfaces of all containers that have a process or a named namespace, with and without Docker.
+/// Returns the weave interfaces of all containers that have a process or a named namespace, with
+/// and without Docker.
 ///
 /// # Errors
-/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
+/// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be
+/// read.
 pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedContainer>, NetError> {
     let ports = guest_ports(nl, bridge).await?;
     if ports.is_empty() {
@@ -155,7 +159,8 @@ pub async fn ipv6_addresses(nl: &Netlink, bridge: &str) -> Result<BTreeSet<Ipv6A
     Ok(found.iter().map(Ipv6Network::ip).collect())
 }
 
-/// Sets the MTU, in bytes, of the interfaces in all attached containers. Returns the number of changed interfaces.
+/// Sets the MTU, in bytes, of the interfaces in all attached containers. Returns the number of
+/// changed interfaces.
 ///
 /// # Errors
 /// If interfaces cannot be changed. All others are changed nevertheless.
@@ -180,7 +185,8 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
     }
 
     if mtu >= ipv6::MIN_MTU && old_mtus.iter().any(|old| *old < ipv6::MIN_MTU) {
-        // The old MTU was too small for IPv6, so the kernel had removed or refused the IPv6 addresses: add them now.
+        // The old MTU was too small for IPv6, so the kernel had removed or refused the IPv6
+        // addresses: add them now.
         let new = ipv6::range(nl, bridge).await;
         errors.extend(RangeChange { old: None, new }.apply(nl, bridge).await.err());
     }
@@ -203,12 +209,12 @@ async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32) -> Result<Option<u32>, Net
     Ok(Some(link.mtu))
 }
 
-/// Returns the namespace ID and interface index of the container end of each container port, and the identity stored at
-/// the port.
+/// Returns the namespace ID and interface index of the container end of each container port, and
+/// the identity stored at the port.
 async fn guest_ports(
     nl: &Netlink,
     bridge: &str,
-) -> Result<Vec<(i32, u32, Option<Identity>)>, NetError> {
+) -> Result<Vec<(i32, u32, Option<PortIdentity>)>, NetError> {
     let bridge = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let ports = nl.ports(bridge.index).await?;
 
@@ -238,7 +244,7 @@ async fn interface(
     nl: &Netlink,
     nsid: i32,
     index: u32,
-    identity: Option<&Identity>,
+    identity: Option<&PortIdentity>,
 ) -> Result<Option<AttachedInterface>, NetError> {
     // The container may end between the requests.
     let Some(link) = nl.link_in(nsid, index).await? else {

@@ -1,5 +1,5 @@
-//! Renumbers attached containers and the bridge when the IPv6 range (`--ipalloc-range6`) is set, changed or removed:
-//! addresses of the old range are replaced by those of the new one.
+//! Renumbers attached containers and the bridge when the IPv6 range (`--ipalloc-range6`) is set,
+//! changed or removed: addresses of the old range are replaced by those of the new one.
 
 use std::net::IpAddr;
 
@@ -59,7 +59,8 @@ impl RangeChange {
 
         let identity = port.identity();
         let present = guest.all_addresses_in(None, link.index).await?;
-        // Addresses that the identity does not list were added by the container itself, and are left alone.
+        // Addresses that the identity does not list were added by the container itself, and are
+        // left alone.
         let (old, kept): (Vec<IpNetwork>, Vec<IpNetwork>) = present
             .into_iter()
             .filter(|address| {

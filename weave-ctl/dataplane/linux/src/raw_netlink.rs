@@ -1,5 +1,5 @@
-//! Framing of netlink messages (`linux/netlink.h`), for the protocols that weave encodes itself: socket diagnostics,
-//! netfilter and Open vSwitch. Headers are in host byte order.
+//! Framing of netlink messages (`linux/netlink.h`), for the protocols that weave encodes itself:
+//! socket diagnostics, netfilter and Open vSwitch. Headers are in host byte order.
 
 use std::io;
 
@@ -11,7 +11,8 @@ pub const HEADER_LEN: usize = 16;
 /// Bits of an attribute's type that are not flags.
 const TYPE_MASK: u16 = 0x3fff;
 
-/// Encodes a request to the kernel. `NLM_F_REQUEST` is added to `flags`; the replies repeat `sequence`.
+/// Encodes a request to the kernel. `NLM_F_REQUEST` is added to `flags`; the replies repeat
+/// `sequence`.
 #[must_use]
 pub fn request(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
     let length = (HEADER_LEN + body.len()) as u32;
@@ -28,7 +29,7 @@ pub fn request(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
 
 /// Message from the kernel.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Message<'a> {
+pub(crate) struct KernelMessage<'a> {
     pub(crate) kind: u16,
     /// Sequence number of the request that the message answers.
     pub(crate) sequence: u32,
@@ -38,8 +39,9 @@ pub(crate) struct Message<'a> {
     pub(crate) whole: &'a [u8],
 }
 
-impl Message<'_> {
-    /// Returns the result of the request if this is its last reply: an acknowledgement, an error or the end of a dump.
+impl KernelMessage<'_> {
+    /// Returns the result of the request if this is its last reply: an acknowledgement, an error or
+    /// the end of a dump.
     pub(crate) fn result(&self) -> Option<io::Result<()>> {
         let code = self
             .body
@@ -53,11 +55,12 @@ impl Message<'_> {
     }
 }
 
-/// Sends a request that ends with an acknowledgement or is a dump, and passes each other reply to `read`.
+/// Sends a request that ends with an acknowledgement or is a dump, and passes each other reply to
+/// `read`.
 pub(crate) fn exchange(
     socket: &Socket,
     request: &[u8],
-    mut read: impl FnMut(Message<'_>),
+    mut read: impl FnMut(KernelMessage<'_>),
 ) -> io::Result<()> {
     socket.send(request, 0)?;
 
@@ -93,7 +96,7 @@ pub(crate) fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
 }
 
 /// Returns the messages of a datagram, up to the first malformed one.
-pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>> {
+pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = KernelMessage<'_>> {
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(*datagram.first_chunk()?) as usize;
         let whole = datagram.get(..length)?;
@@ -102,7 +105,7 @@ pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>>
             .get(length.next_multiple_of(4)..)
             .unwrap_or_default();
 
-        Some(Message {
+        Some(KernelMessage {
             kind: u16::from_ne_bytes([header[4], header[5]]),
             sequence: u32::from_ne_bytes([header[8], header[9], header[10], header[11]]),
             body,
@@ -111,7 +114,8 @@ pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>>
     })
 }
 
-/// Appends an attribute: length, type, value (at most 65531 bytes), and padding to a multiple of four bytes.
+/// Appends an attribute: length, type, value (at most 65531 bytes), and padding to a multiple of
+/// four bytes.
 pub(crate) fn push_attribute(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
     attributes.extend(((4 + value.len()) as u16).to_ne_bytes());
     attributes.extend(kind.to_ne_bytes());
@@ -152,7 +156,7 @@ mod tests {
         let first = request(20, 0, 7, b"abcde");
         let last = request(NLMSG_ERROR, 0, 8, &(-libc::EPERM).to_ne_bytes());
         let datagram = [&first[..], &[0; 3], &last].concat();
-        let found: Vec<Message<'_>> = messages(&datagram).collect();
+        let found: Vec<KernelMessage<'_>> = messages(&datagram).collect();
         let [data, error] = &found[..] else {
             panic!("{found:?}")
         };

@@ -1,9 +1,13 @@
-//! Redirects connections within a network namespace by destination NAT. The rules are in an nftables table with an
-//! owner (Linux 5.12): the kernel removes the table when the last copy of the owning socket is closed, even by a crash.
+//! Redirects connections within a network namespace by destination NAT. The rules are in an
+//! nftables table with an owner (Linux 5.12): the kernel removes the table when the last copy of
+//! the owning socket is closed, even by a crash.
 //!
-//! The netlink messages are built here because tables owned by the program `nft` would end with that program.
+//! The netlink messages are built here because tables owned by the program `nft` would end with
+//! that program.
 //!
-//! Its purpose is to divert a container's DNS queries. `Redirect` holds the owning socket. Two more tables have no owner, and so outlast the redirect: they keep resolvers from accepting a wrong NXDOMAIN from the original server while the redirect is down.
+//! Its purpose is to divert a container's DNS queries. `Redirect` holds the owning socket. Two more
+//! tables have no owner, and so outlast the redirect: they keep resolvers from accepting a wrong
+//! NXDOMAIN from the original server while the redirect is down.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -23,26 +27,30 @@ use crate::{Netns, raw_netlink};
 const TABLE: &str = "weave-names";
 /// Name of the table that [`Redirect::leave_guard`] makes. It has no owner.
 const GUARD: &str = "weave-names-guard";
-/// Name of the table that turns the original server's NXDOMAIN into SERVFAIL. It has no owner either: it matters when a
-/// crash has ended the redirect, and that server gets queries for names that it can't know.
+/// Name of the table that turns the original server's NXDOMAIN into SERVFAIL. It has no owner
+/// either: it matters when a crash has ended the redirect, and that server gets queries for names
+/// that it can't know.
 const SERVFAIL: &str = "weave-names-servfail";
 /// Priority before all NAT.
 const RAW: i32 = -300;
 /// Maximum number of the guard's rules, so that they fit into one request.
 const MAX_GUARDED: usize = 200;
 const CHAIN: &str = "output";
-/// Priority before the NAT rules of iptables and Docker (-100), because the first NAT rule that matches is final.
+/// Priority before the NAT rules of iptables and Docker (-100), because the first NAT rule that
+/// matches is final.
 const PRIORITY: i32 = -110;
 
-/// What the table [`SERVFAIL`] does with NXDOMAIN. Either way, resolvers report a temporary failure.
+/// What the table [`SERVFAIL`] does with NXDOMAIN. Either way, resolvers report a temporary
+/// failure.
 #[derive(Clone, Copy)]
-enum Nxdomain {
+enum NxdomainAction {
     Rewrite,
     /// For containers in a user namespace, where newer kernels let no rule change a packet.
     Drop,
 }
 
-/// Active redirect. It lasts until [`Redirect::end`], or until all copies of its descriptor are closed.
+/// Active redirect. It lasts until [`Redirect::end`], or until all copies of its descriptor are
+/// closed.
 pub struct Redirect(Socket);
 
 impl From<OwnedFd> for Redirect {
@@ -61,15 +69,16 @@ impl From<Redirect> for OwnedFd {
 }
 
 impl Redirect {
-    /// Redirects packets to `from` that are sent in the calling thread's network namespace to `to`, except packets from
-    /// the source address `except`.
+    /// Redirects packets to `from` that are sent in the calling thread's network namespace to `to`,
+    /// except packets from the source address `except`.
     ///
     /// # Errors
-    /// If the kernel refuses: `EOPNOTSUPP` before Linux 5.12, `EEXIST` or `EPERM` if the table exists already.
+    /// If the kernel refuses: `EOPNOTSUPP` before Linux 5.12, `EEXIST` or `EPERM` if the table
+    /// exists already.
     pub fn begin(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> io::Result<Self> {
-        let socket = match create_tables(from, to, except, Nxdomain::Rewrite) {
+        let socket = match create_tables(from, to, except, NxdomainAction::Rewrite) {
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
-                create_tables(from, to, except, Nxdomain::Drop)?
+                create_tables(from, to, except, NxdomainAction::Drop)?
             }
             created => created?,
         };
@@ -78,7 +87,8 @@ impl Redirect {
         Ok(Self(socket))
     }
 
-    /// Ends the redirect of packets to `from`, even if other processes have copies of it. Blocks for some milliseconds.
+    /// Ends the redirect of packets to `from`, even if other processes have copies of it. Blocks
+    /// for some milliseconds.
     ///
     /// # Errors
     /// If the network namespace cannot be entered.
@@ -104,7 +114,8 @@ impl Redirect {
     }
 
     fn delete_table(&self, name: &str) {
-        // Check first, because deleting a missing table aborts the transaction, which takes the kernel about 10 ms.
+        // Check first, because deleting a missing table aborts the transaction, which takes the
+        // kernel about 10 ms.
         if matches!(has_table(&self.0, kernel::IPV4, name), Ok(false)) {
             return;
         }
@@ -118,8 +129,9 @@ impl Redirect {
         let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
     }
 
-    /// Drops the DNS queries to `server` over UDP for these names, which are in wire format, until the next
-    /// [`Redirect::remove_guard`] in this namespace. Resolvers then try again, and do not take a wrong answer.
+    /// Drops the DNS queries to `server` over UDP for these names, which are in wire format, until
+    /// the next [`Redirect::remove_guard`] in this namespace. Resolvers then try again, and do not
+    /// take a wrong answer.
     ///
     /// # Errors
     /// If the kernel refuses.
@@ -164,7 +176,7 @@ fn create_tables(
     from: SocketAddrV4,
     to: SocketAddrV4,
     except: Ipv4Addr,
-    nxdomain: Nxdomain,
+    nxdomain: NxdomainAction,
 ) -> io::Result<Socket> {
     // The kernel has already answered when `send` returns, so the socket can be non-blocking.
     let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
@@ -172,8 +184,8 @@ fn create_tables(
     Ok(socket)
 }
 
-/// Makes the UDP flows to `server` pass the NAT rules again. A client that keeps its socket, as nginx does, would
-/// otherwise stay with its first destination for ever.
+/// Makes the UDP flows to `server` pass the NAT rules again. A client that keeps its socket, as
+/// nginx does, would otherwise stay with its first destination for ever.
 fn forget_udp_flows(server: SocketAddrV4) {
     if let Err(error) = conntrack::sweep(|flow| flow.frontend == (server.into(), Protocol::Udp)) {
         tracing::warn!(%error, "cannot reset the tracked DNS flows of a container");
@@ -181,18 +193,24 @@ fn forget_udp_flows(server: SocketAddrV4) {
 }
 
 /// Returns the messages of one transaction that creates the table, the chain and the rule.
-fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec<u8> {
+fn batch(
+    from: SocketAddrV4,
+    to: SocketAddrV4,
+    except: Ipv4Addr,
+    nxdomain: NxdomainAction,
+) -> Vec<u8> {
     use kernel::{DESTINATION_NAT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER};
 
     let create = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
-    // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`, `NFTA_HOOK_*` and so on.
+    // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`,
+    // `NFTA_HOOK_*` and so on.
     let table = [
         text(nfta::TABLE, TABLE),
         number(nfta::TABLE_FLAGS, TABLE_OWNER),
     ];
 
-    // Matches source address, destination address and destination port, given by offset and length in bytes. NAT then
-    // takes the new address from register 1 and the new port from register 2.
+    // Matches source address, destination address and destination port, given by offset and length
+    // in bytes. NAT then takes the new address from register 1 and the new port from register 2.
     let expressions = [
         load(NETWORK_HEADER, 12, 4),
         compare(NOT_EQUAL, &except.octets()),
@@ -219,8 +237,9 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdom
     ])
 }
 
-/// Returns the messages that create or replace the table [`SERVFAIL`]. Responses to `except` stay as they are.
-fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec<u8> {
+/// Returns the messages that create or replace the table [`SERVFAIL`]. Responses to `except` stay
+/// as they are.
+fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: NxdomainAction) -> Vec<u8> {
     use kernel::{EQUAL, TRANSPORT_HEADER};
 
     let create = libc::NLM_F_CREATE as u16;
@@ -241,15 +260,16 @@ fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec
         ),
     ];
 
-    // Docker sends each response over TCP with one write, behind two bytes of length. Linux 5.12 has no offsets from the
-    // start of the data, so each length of the TCP header gets a rule.
+    // Docker sends each response over TCP with one write, behind two bytes of length. Linux 5.12
+    // has no offsets from the start of the data, so each length of the TCP header gets a rule.
     for words in 5..=15_u8 {
         let start = u32::from(words) * 4 + 2;
         let mut expressions = vec![
             load(TRANSPORT_HEADER, 12, 1),
             mask(0xf0),
             compare(EQUAL, &[words << 4]),
-            // Require a question count of 1, to distinguish a DNS header from a later segment of a long response.
+            // Require a question count of 1, to distinguish a DNS header from a later segment of a
+            // long response.
             load(TRANSPORT_HEADER, start + 4, 2),
             compare(EQUAL, &[0, 1]),
         ];
@@ -265,7 +285,8 @@ fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec
     all.concat()
 }
 
-/// Encodes a rule of the table `SERVFAIL` that applies `rest` to the packets of this protocol from `server`, unless they go to `except`.
+/// Encodes a rule of the table `SERVFAIL` that applies `rest` to the packets of this protocol from
+/// `server`, unless they go to `except`.
 fn response_rule(server: Ipv4Addr, except: Ipv4Addr, protocol: i32, rest: &[Vec<u8>]) -> Vec<u8> {
     use kernel::{EQUAL, NETWORK_HEADER, NOT_EQUAL};
 
@@ -286,9 +307,9 @@ fn response_rule(server: Ipv4Addr, except: Ipv4Addr, protocol: i32, rest: &[Vec<
     )
 }
 
-/// Encodes the expressions that rewrite or drop NXDOMAIN in a DNS message, which begins `start` bytes after the start of
-/// the transport header.
-fn replace_nxdomain(start: u32, nxdomain: Nxdomain) -> Vec<Vec<u8>> {
+/// Encodes the expressions that rewrite or drop NXDOMAIN in a DNS message, which begins `start`
+/// bytes after the start of the transport header.
+fn replace_nxdomain(start: u32, nxdomain: NxdomainAction) -> Vec<Vec<u8>> {
     use kernel::{EQUAL, TRANSPORT_HEADER};
     const NXDOMAIN: u8 = 3;
     /// With the flag "recursion available".
@@ -302,7 +323,8 @@ fn replace_nxdomain(start: u32, nxdomain: Nxdomain) -> Vec<Vec<u8>> {
         compare(EQUAL, &[NXDOMAIN]),
     ];
 
-    // Write register 1 into the packet. The checksum needs no update, because the loopback interface neither computes nor checks it.
+    // Write register 1 into the packet. The checksum needs no update, because the loopback
+    // interface neither computes nor checks it.
     let store = numbers(&[
         (nfta::PAYLOAD_SREG, 1),
         (nfta::PAYLOAD_BASE, TRANSPORT_HEADER),
@@ -311,10 +333,10 @@ fn replace_nxdomain(start: u32, nxdomain: Nxdomain) -> Vec<Vec<u8>> {
     ]);
 
     match nxdomain {
-        Nxdomain::Rewrite => {
+        NxdomainAction::Rewrite => {
             expressions.extend([set(1, &[SERVER_FAILURE]), expression("payload", &store)])
         }
-        Nxdomain::Drop => expressions.push(discard()),
+        NxdomainAction::Drop => expressions.push(discard()),
     }
 
     expressions
@@ -390,7 +412,8 @@ mod tests {
     use super::*;
     use crate::testing::{ip, new_netns};
 
-    /// Sends a request from `source` to `to` and returns the reply, which is the name of the server.
+    /// Sends a request from `source` to `to` and returns the reply, which is the name of the
+    /// server.
     fn query(source: &str, to: SocketAddrV4) -> String {
         let socket = UdpSocket::bind((source, 0)).unwrap();
         socket
@@ -415,7 +438,8 @@ mod tests {
         address
     }
 
-    /// Sends a DNS header with this response code from `server` over TCP, and returns the code that arrives.
+    /// Sends a DNS header with this response code from `server` over TCP, and returns the code that
+    /// arrives.
     fn code_over_tcp(server: SocketAddrV4, code: u8) -> u8 {
         let listener = TcpListener::bind(server).unwrap();
         let mut client = TcpStream::connect(server).unwrap();

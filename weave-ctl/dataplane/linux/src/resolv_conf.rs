@@ -1,8 +1,9 @@
 //! Adds WeaveDNS to the `resolv.conf` of a container, and removes it again (control.md 2.5).
 //!
-//! WeaveDNS becomes the first nameserver and its domain the first search domain, before the existing ones. While the
-//! daemon does not run, the resolver uses the next nameserver as soon as WeaveDNS is closed or fails a query.
-//! Added lines are marked and replaced lines become comments, so that the change can be undone.
+//! WeaveDNS becomes the first nameserver and its domain the first search domain, before the
+//! existing ones. While the daemon does not run, the resolver uses the next nameserver as soon as
+//! WeaveDNS is closed or fails a query. Added lines are marked and replaced lines become comments,
+//! so that the change can be undone.
 
 use std::fmt::Write as _;
 use std::io;
@@ -19,10 +20,11 @@ const REPLACED: &str = "#weave# ";
 
 /// Result of [`add`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Addition {
+pub enum AddOutcome {
     /// The file contains WeaveDNS.
     Added,
-    /// The file is unchanged: it contains Docker's embedded DNS server, which is needed for names on Docker's networks.
+    /// The file is unchanged: it contains Docker's embedded DNS server, which is needed for names
+    /// on Docker's networks.
     Embedded,
 }
 
@@ -34,8 +36,9 @@ pub fn read(path: &Path) -> io::Result<String> {
     container_file::read(path)
 }
 
-/// Returns the servers that Docker's embedded server asks, as Docker 28 notes them in the file: `# ExtServers: [host(192.0.2.1)]`.
-/// Returns `None` unless it asks all from the host. From inside the container, a VPN there may carry the queries.
+/// Returns the servers that Docker's embedded server asks, as Docker 28 notes them in the file: `#
+/// ExtServers: [host(192.0.2.1)]`. Returns `None` unless it asks all from the host. From inside the
+/// container, a VPN there may carry the queries.
 #[must_use]
 pub fn forwarders(text: &str) -> Option<Vec<IpAddr>> {
     let list = text
@@ -52,15 +55,15 @@ pub fn forwarders(text: &str) -> Option<Vec<IpAddr>> {
 ///
 /// # Errors
 /// If the file is not a regular file, or cannot be read or written.
-pub fn add(path: &Path, server: Ipv4Addr, domain: &str) -> io::Result<Addition> {
+pub fn add(path: &Path, server: Ipv4Addr, domain: &str) -> io::Result<AddOutcome> {
     let text = container_file::read(path)?;
     let before = without_weave_dns(&text);
     if nameservers(&before).any(|server| server == EMBEDDED_DNS) {
-        return Ok(Addition::Embedded);
+        return Ok(AddOutcome::Embedded);
     }
 
     change(path, &text, &with_weave_dns(&before, server, domain))?;
-    Ok(Addition::Added)
+    Ok(AddOutcome::Added)
 }
 
 /// Restores the original contents of the file. Idempotent.
@@ -90,8 +93,8 @@ fn nameservers(text: &str) -> impl Iterator<Item = IpAddr> {
         .filter_map(|line| value(line, &["nameserver"])?.trim().parse().ok())
 }
 
-/// Returns the text with WeaveDNS added. Resolvers use only the last `search` or `domain` line, so the existing lines
-/// are replaced by one that contains the domains of both.
+/// Returns the text with WeaveDNS added. Resolvers use only the last `search` or `domain` line, so
+/// the existing lines are replaced by one that contains the domains of both.
 fn with_weave_dns(text: &str, server: Ipv4Addr, domain: &str) -> String {
     let searches = ["search", "domain"];
     let existing = text
@@ -154,7 +157,7 @@ mod tests {
         std::fs::write(&path, old).unwrap();
         // Twice with different domains, as after a restart of the daemon with other options.
         for domain in ["other.", "weave.local."] {
-            assert_eq!(add(&path, SERVER, domain).unwrap(), Addition::Added);
+            assert_eq!(add(&path, SERVER, domain).unwrap(), AddOutcome::Added);
         }
         let new = std::fs::read_to_string(&path).unwrap();
         let effective: Vec<&str> = new.lines().filter(|l| !l.starts_with('#')).collect();
@@ -196,7 +199,7 @@ mod tests {
         std::fs::write(&path, embedded).unwrap();
         assert_eq!(
             add(&path, SERVER, "weave.local.").unwrap(),
-            Addition::Embedded
+            AddOutcome::Embedded
         );
         std::os::unix::fs::symlink(&path, &link).unwrap();
         assert!(add(&link, SERVER, "weave.local.").is_err());

@@ -1,6 +1,8 @@
-//! Gives the host the names of containers, through a routing domain of systemd-resolved (systemd-resolved.service(8)).
+//! Gives the host the names of containers, through a routing domain of systemd-resolved
+//! (systemd-resolved.service(8)).
 //!
-//! The settings belong to one interface. So no other query comes to WeaveDNS, and they end with the interface.
+//! The settings belong to one interface. So no other query comes to WeaveDNS, and they end with the
+//! interface.
 
 use std::fs;
 use std::io;
@@ -40,7 +42,8 @@ fn has_setting(file: &str, key: &str, value: &str) -> bool {
 /// # Errors
 /// If `resolvectl` is missing, or systemd-resolved refuses.
 pub async fn route_domain(interface: &str, domain: &str, server: Ipv4Addr) -> io::Result<()> {
-    // Set the server last, so that it never gets queries for other domains. It supports neither DNSSEC nor TLS, so turn both off, whatever the host's default is.
+    // Set the server last, so that it never gets queries for other domains. It supports neither
+    // DNSSEC nor TLS, so turn both off, whatever the host's default is.
     for (setting, value) in [
         ("default-route", "no".to_owned()),
         ("dnssec", "no".to_owned()),

@@ -1,4 +1,5 @@
-//! Adds and checks routes in a container, including source-based routing for interfaces that share a subnet.
+//! Adds and checks routes in a container, including source-based routing for interfaces that share
+//! a subnet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -56,8 +57,9 @@ async fn default_routes(nl: &Netlink) -> Result<Vec<RouteMessage>, NetError> {
     Ok(routes)
 }
 
-/// Keeps Docker from choosing a subnet for a new bridge, as it avoids those that overlap a direct route. The route leads through
-/// the interface with this index, and only to the subnet's network address, so the host loses no destination. Idempotent.
+/// Keeps Docker from choosing a subnet for a new bridge, as it avoids those that overlap a direct
+/// route. The route leads through the interface with this index, and only to the subnet's network
+/// address, so the host loses no destination. Idempotent.
 ///
 /// # Errors
 /// If the interface is down or gone.
@@ -101,8 +103,9 @@ pub(crate) async fn add(nl: &Netlink, link: &Link, route: Route) -> Result<(), N
     add_to_table(nl, link, route, RouteHeader::RT_TABLE_MAIN.into()).await
 }
 
-/// Makes packets from the addresses of `link` leave through it if another interface is in the same subnet. The kernel
-/// would send them through the older interface, whose source validation drops them.
+/// Makes packets from the addresses of `link` leave through it if another interface is in the same
+/// subnet. The kernel would send them through the older interface, whose source validation drops
+/// them.
 pub(crate) async fn add_by_source(
     nl: &Netlink,
     link: &Link,
@@ -147,8 +150,8 @@ pub(crate) async fn add_by_source(
     Ok(())
 }
 
-/// Returns the routes of all tables of a namespace, direct ones first. With `interface`, only those that were added
-/// through the interface with this index.
+/// Returns the routes of all tables of a namespace, direct ones first. With `interface`, only those
+/// that were added through the interface with this index.
 ///
 /// # Errors
 /// If the kernel refuses.
@@ -195,7 +198,8 @@ fn parse_route(message: &RouteMessage, default: IpAddr) -> Route {
     route
 }
 
-/// Returns whether a route leads through the interface with this index, and is not one that the kernel creates by itself.
+/// Returns whether a route leads through the interface with this index, and is not one that the
+/// kernel creates by itself.
 fn is_added_through(route: &RouteMessage, index: u32) -> bool {
     route.header.protocol != RouteProtocol::Kernel
         && route.header.kind != RouteType::Local

@@ -1,31 +1,33 @@
-//! Secondary ports: the host ends of the interfaces that other programs have given an attached container, such as Docker's
-//! `eth0` (control.md 6.9).
+//! Secondary ports: the host ends of the interfaces that other programs have given an attached
+//! container, such as Docker's `eth0` (control.md 6.9).
 //!
-//! Such a port has [`Mark::Secondary`] until its container is detached, whatever the container does to its weave interface. Its
-//! alias has the addresses that the interface had first, so the container cannot choose others later.
+//! Such a port has [`DeviceMark::Secondary`] until its container is detached, whatever the
+//! container does to its weave interface. Its alias has the addresses that the interface had first,
+//! so the container cannot choose others later.
 
 use std::collections::BTreeSet;
 
 use weave_types::address::IpNetwork;
 
-use crate::identity::Identity;
+use crate::identity::PortIdentity;
 use crate::link::{Link, container_bridges};
-use crate::marks::Mark;
+use crate::marks::DeviceMark;
 use crate::{NetError, Netlink, Netns, bridge, named_bridge};
 
 /// Interface inside a container, with the place that it leads to.
 #[derive(Debug)]
-pub struct Interface {
+pub struct GuestInterface {
     /// The device, as the container sees it.
     pub link: Link,
     /// Its other end.
-    pub end: End,
+    pub end: OtherEnd,
 }
 
 /// Other end of an interface.
 #[derive(Debug)]
-pub enum End {
-    /// Inside the container: loopback, a tunnel over another interface, or a device of nested containers.
+pub enum OtherEnd {
+    /// Inside the container: loopback, a tunnel over another interface, or a device of nested
+    /// containers.
     Inside,
     /// Port of the weave bridge.
     Weave,
@@ -33,7 +35,8 @@ pub enum End {
     Gated,
     /// Another device of this host.
     Host(Box<Link>),
-    /// A network card, macvlan, or a pair into another namespace. No filter on this host sees only its frames.
+    /// A network card, macvlan, or a pair into another namespace. No filter on this host sees only
+    /// its frames.
     Elsewhere,
 }
 
@@ -41,24 +44,24 @@ pub enum End {
 ///
 /// # Errors
 /// If the kernel does not list the devices.
-pub async fn interfaces(nl: &Netlink, nsid: i32) -> Result<Option<Vec<Interface>>, NetError> {
+pub async fn interfaces(nl: &Netlink, nsid: i32) -> Result<Option<Vec<GuestInterface>>, NetError> {
     let mut all = Vec::new();
     for link in nl.links_in(nsid).await? {
         let end = end_of(nl, nsid, &link).await?;
-        all.push(Interface { link, end });
+        all.push(GuestInterface { link, end });
     }
 
     let is_attached = all
         .iter()
-        .any(|interface| matches!(interface.end, End::Weave));
+        .any(|interface| matches!(interface.end, OtherEnd::Weave));
     Ok(is_attached.then_some(all))
 }
 
-async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
+async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<OtherEnd, NetError> {
     const LOOPBACK: u32 = 1;
 
     if link.index == LOOPBACK || (link.kind.is_some() && link.peer_nsid.is_none()) {
-        return Ok(End::Inside);
+        return Ok(OtherEnd::Inside);
     }
 
     let candidate = match link.peer {
@@ -68,16 +71,17 @@ async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
 
     Ok(match candidate {
         Some(port) if (port.peer_nsid, port.peer) != (Some(nsid), Some(link.index)) => {
-            End::Elsewhere
+            OtherEnd::Elsewhere
         }
-        Some(port) if bridge::is_port(&port.name) => End::Weave,
-        Some(port) if named_bridge::veth::is_waiting(nl, &port).await? => End::Gated,
-        Some(port) => End::Host(Box::new(port)),
-        None => End::Elsewhere,
+        Some(port) if bridge::is_port(&port.name) => OtherEnd::Weave,
+        Some(port) if named_bridge::veth::is_waiting(nl, &port).await? => OtherEnd::Gated,
+        Some(port) => OtherEnd::Host(Box::new(port)),
+        None => OtherEnd::Elsewhere,
     })
 }
 
-/// Returns the addresses that the host sees of an interface in the namespace `nsid`; `None` until its runtime has set it up.
+/// Returns the addresses that the host sees of an interface in the namespace `nsid`; `None` until
+/// its runtime has set it up.
 ///
 /// # Errors
 /// If the kernel does not list the addresses.
@@ -85,7 +89,7 @@ pub async fn identity(
     nl: &Netlink,
     nsid: i32,
     interface: &Link,
-) -> Result<Option<Identity>, NetError> {
+) -> Result<Option<PortIdentity>, NetError> {
     let addresses = nl.all_addresses_in(Some(nsid), interface.index).await?;
     if !interface.up || addresses.is_empty() {
         return Ok(None);
@@ -93,7 +97,7 @@ pub async fn identity(
 
     Ok(interface
         .mac
-        .map(|mac| Identity::new(mac, addresses.iter().map(IpNetwork::ip))))
+        .map(|mac| PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip))))
 }
 
 /// Makes a device a secondary port, and returns its new state. An existing alias stays.
@@ -103,9 +107,9 @@ pub async fn identity(
 pub async fn adopt(
     nl: &Netlink,
     port: &Link,
-    identity: Option<Identity>,
+    identity: Option<PortIdentity>,
 ) -> Result<Link, NetError> {
-    Mark::Secondary.set(nl, port, true).await?;
+    DeviceMark::Secondary.set(nl, port, true).await?;
     if let (Some(identity), None) = (identity, &port.alias) {
         identity.write(nl, port.index).await?;
     }
@@ -122,19 +126,20 @@ pub async fn release(nl: &Netlink, port: &Link) -> Result<(), NetError> {
             .await?;
     }
 
-    Mark::Restricted.set(nl, port, false).await?;
-    Mark::Secondary.set(nl, port, false).await
+    DeviceMark::Restricted.set(nl, port, false).await?;
+    DeviceMark::Secondary.set(nl, port, false).await
 }
 
 /// Returns whether a device is a secondary port.
 #[must_use]
 pub fn is_secondary(link: &Link) -> bool {
-    link.marks.contains(&Mark::Secondary)
+    link.marks.contains(&DeviceMark::Secondary)
 }
 
-/// Returns the names of the devices at which the host routes the packets of secondary ports: their bridges, or the ports
-/// themselves. A bridge with a network card is left out, because its containers count as machines on that network. `links`
-/// are all devices of the host, and `docker` is the name of Docker's bridge.
+/// Returns the names of the devices at which the host routes the packets of secondary ports: their
+/// bridges, or the ports themselves. A bridge with a network card is left out, because its
+/// containers count as machines on that network. `links` are all devices of the host, and `docker`
+/// is the name of Docker's bridge.
 #[must_use]
 pub fn devices(links: &[Link], docker: &str) -> BTreeSet<String> {
     let bridges: Vec<_> = container_bridges(links, docker).collect();
@@ -154,7 +159,8 @@ pub fn devices(links: &[Link], docker: &str) -> BTreeSet<String> {
     names
 }
 
-/// Returns the secondary ports that lead into a container without a weave interface. `links` are all devices of the host.
+/// Returns the secondary ports that lead into a container without a weave interface. `links` are
+/// all devices of the host.
 #[must_use]
 pub fn orphans(links: &[Link]) -> Vec<&Link> {
     let attached: BTreeSet<_> = links
@@ -211,7 +217,7 @@ mod tests {
             let all = interfaces(&nl, nsid).await.unwrap().unwrap();
             let has_port = all
                 .iter()
-                .any(|interface| matches!(interface.end, End::Host(_)));
+                .any(|interface| matches!(interface.end, OtherEnd::Host(_)));
 
             assert_eq!(has_port, is_secondary, "{step}");
         }

@@ -1,4 +1,5 @@
-//! Test helpers: creates network namespaces and inspects them with `ip`, independently of this crate.
+//! Test helpers: creates network namespaces and inspects them with `ip`, independently of this
+//! crate.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::future::Future;
@@ -51,7 +52,8 @@ pub(crate) async fn sysctl(ns: &Netns, path: &str) -> String {
         .unwrap()
 }
 
-/// Runs a future on a thread with a private `/run`, so that `ip netns add` does not affect the host.
+/// Runs a future on a thread with a private `/run`, so that `ip netns add` does not affect the
+/// host.
 pub(crate) fn with_own_run<F: Future<Output = ()>>(make: impl FnOnce() -> F + Send + 'static) {
     std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();

@@ -1,5 +1,5 @@
-//! One schedule for the periodic tasks of a process. Waking up costs an idle daemon more than most of its tasks do, so
-//! they all run at multiples of their interval.
+//! One schedule for the periodic tasks of a process. Waking up costs an idle daemon more than most
+//! of its tasks do, so they all run at multiples of their interval.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -12,8 +12,8 @@ pub struct TimedOut {
     limit: Duration,
 }
 
-/// Waits for a call to another program. `program` is the subject of the error's text, such as `nft` or `Docker`; it
-/// must come from a fixed set.
+/// Waits for a call to another program. `program` is the subject of the error's text, such as `nft`
+/// or `Docker`; it must come from a fixed set.
 ///
 /// # Errors
 /// Fails after `limit`. That is one of the [`problems`] until a call of the program ends in time.

@@ -1,6 +1,9 @@
-//! Route lookup for the underlay: device, source address, MTU and next hop of packets to another host.
+//! Route lookup for the underlay: device, source address, MTU and next hop of packets to another
+//! host.
 //!
-//! A lookup takes the properties of a flow, asks the kernel through netlink, and returns the resulting path. The module also reads and resolves the entries of the neighbour table, which give the next hop's Ethernet address.
+//! A lookup takes the properties of a flow, asks the kernel through netlink, and returns the
+//! resulting path. The module also reads and resolves the entries of the neighbour table, which
+//! give the next hop's Ethernet address.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +24,7 @@ use super::{Mac, NetError, Netlink};
 
 /// Result of a route lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Path {
+pub struct UnderlayPath {
     /// Index of the outgoing device.
     pub oif: u32,
     /// Name of the outgoing device.
@@ -32,14 +35,14 @@ pub struct Path {
     pub gateway: Option<IpAddr>,
     /// Source address.
     pub source: IpAddr,
-    /// Maximum size of an IP packet, in bytes: the minimum of the device's MTU and the route's MTU. What the kernel has
-    /// learnt from ICMP errors does not count, because anyone can forge them.
+    /// Maximum size of an IP packet, in bytes: the minimum of the device's MTU and the route's MTU.
+    /// What the kernel has learnt from ICMP errors does not count, because anyone can forge them.
     pub mtu: u32,
     /// Whether the address belongs to this host.
     pub local: bool,
 }
 
-impl Path {
+impl UnderlayPath {
     /// Returns the address of the next hop: the router, or the remote host itself.
     #[must_use]
     pub fn next_hop(&self, remote: IpAddr) -> IpAddr {
@@ -61,7 +64,7 @@ pub const FIRST_SOURCE_PORT: u16 = 0x8000;
 
 /// Properties of packets by which the kernel's rules select their route.
 #[derive(Clone, Copy, Debug)]
-pub struct Flow {
+pub struct UnderlayFlow {
     /// Destination address.
     pub remote: IpAddr,
     /// Source address; `None` for that of the route.
@@ -76,7 +79,7 @@ pub struct Flow {
     pub tos: u8,
 }
 
-impl Flow {
+impl UnderlayFlow {
     /// Returns the flow of which only the destination is known.
     #[must_use]
     pub fn to(remote: IpAddr) -> Self {
@@ -95,15 +98,15 @@ impl Flow {
 ///
 /// # Errors
 /// If there is no route with a device and a source address, or a netlink request fails.
-pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, NetError> {
-    path_of(nl, Flow::to(remote.into())).await
+pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<UnderlayPath, NetError> {
+    path_of(nl, UnderlayFlow::to(remote.into())).await
 }
 
 /// Looks up the route that the kernel gives a flow.
 ///
 /// # Errors
 /// If there is no route with a device and a source address, or a netlink request fails.
-pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
+pub async fn path_of(nl: &Netlink, flow: UnderlayFlow) -> Result<UnderlayPath, NetError> {
     let action = format!("find a route to {}", flow.remote);
     let route = look_up(nl, &action, flow).await?;
     let route = route.ok_or_else(|| unreachable_error(&action))?;
@@ -130,7 +133,7 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
         .await?
         .ok_or_else(|| unreachable_error(&action))?;
 
-    Ok(Path {
+    Ok(UnderlayPath {
         oif,
         device: link.name,
         mac: link.mac,
@@ -160,7 +163,8 @@ pub(super) fn mtu(route: &RouteMessage) -> Option<u32> {
         })
 }
 
-/// Returns whether the MTU of a route comes from an ICMP error. Such an MTU expires, and a configured one does not.
+/// Returns whether the MTU of a route comes from an ICMP error. Such an MTU expires, and a
+/// configured one does not.
 fn is_learnt(route: &RouteMessage) -> bool {
     route
         .attributes
@@ -168,13 +172,14 @@ fn is_learnt(route: &RouteMessage) -> bool {
         .any(|attribute| matches!(attribute, RouteAttribute::CacheInfo(info) if info.expires != 0))
 }
 
-/// Makes the kernel forget the MTU that it has learnt for a flow, if that is less than `bytes`. Returns that MTU.
+/// Makes the kernel forget the MTU that it has learnt for a flow, if that is less than `bytes`.
+/// Returns that MTU.
 ///
 /// # Errors
 /// If the kernel refuses.
 pub async fn forget_mtu_below(
     nl: &Netlink,
-    flow: Flow,
+    flow: UnderlayFlow,
     bytes: u32,
 ) -> Result<Option<u32>, NetError> {
     let action = format!("forget the MTU of the path to {}", flow.remote);
@@ -185,7 +190,8 @@ pub async fn forget_mtu_below(
     };
 
     if flow.remote.is_ipv4() {
-        // IPv4 can only forget all that it has learnt. Other paths learn their MTU again from the next large packet.
+        // IPv4 can only forget all that it has learnt. Other paths learn their MTU again from the
+        // next large packet.
         nl.ns()
             .sysctl(vec![("net/ipv4/route/flush".to_owned(), "1")])
             .await?;
@@ -203,12 +209,12 @@ pub async fn forget_mtu_below(
 
 /// Returns whether the kernel accepts packets to this address as its own.
 pub(crate) async fn is_local(nl: &Netlink, address: IpAddr) -> bool {
-    let route = look_up(nl, "find a route", Flow::to(address)).await;
+    let route = look_up(nl, "find a route", UnderlayFlow::to(address)).await;
     matches!(route, Ok(Some(route)) if route.header.kind == RouteType::Local)
 }
 
-/// Returns whether packets to an address stay on this host: the kernel accepts them as its own, or they leave by one of the
-/// bridges with these names.
+/// Returns whether packets to an address stay on this host: the kernel accepts them as its own, or
+/// they leave by one of the bridges with these names.
 ///
 /// # Errors
 /// If the kernel does not tell.
@@ -217,7 +223,7 @@ pub async fn stays_on_host(
     address: IpAddr,
     bridges: &BTreeSet<&str>,
 ) -> Result<bool, NetError> {
-    let Some(route) = look_up(nl, "find a route", Flow::to(address)).await? else {
+    let Some(route) = look_up(nl, "find a route", UnderlayFlow::to(address)).await? else {
         return Ok(false);
     };
     if route.header.kind == RouteType::Local {
@@ -236,11 +242,15 @@ pub async fn stays_on_host(
     Ok(device.is_some_and(|device| bridges.contains(device.name.as_str())))
 }
 
-async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteMessage>, NetError> {
+async fn look_up(
+    nl: &Netlink,
+    action: &str,
+    flow: UnderlayFlow,
+) -> Result<Option<RouteMessage>, NetError> {
     /// `RTA_IP_PROTO`, `RTA_SPORT` and `RTA_DPORT` (Linux 4.17).
     const UDP_ATTRIBUTES: [u16; 3] = [27, 28, 29];
 
-    let Flow { remote, zone, .. } = flow;
+    let UnderlayFlow { remote, zone, .. } = flow;
     let mut message = RouteMessage::default();
     message.header.address_family = family(remote);
     message.header.tos = flow.tos;
@@ -300,7 +310,8 @@ pub async fn neighbour(
     }))
 }
 
-/// Starts the resolution of a neighbour in the kernel. The result is reported as [`super::watch::Change::Neighbour`].
+/// Starts the resolution of a neighbour in the kernel. The result is reported as
+/// [`super::watch::Change::Neighbour`].
 ///
 /// # Errors
 /// If the kernel refuses the request, for example because the device is gone.
@@ -317,7 +328,8 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
     }
 }
 
-/// Returns the addresses in the namespace, except link-local IPv6 ones, with the index of their device.
+/// Returns the addresses in the namespace, except link-local IPv6 ones, with the index of their
+/// device.
 ///
 /// # Errors
 /// If the kernel does not list the addresses.

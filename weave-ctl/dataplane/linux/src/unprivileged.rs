@@ -1,6 +1,7 @@
 //! Detects a host that is itself an unprivileged container, as Proxmox and Incus create them.
 //!
-//! Root in such a container can neither use BPF nor load modules, so the usual advice would not work there.
+//! Root in such a container can neither use BPF nor load modules, so the usual advice would not
+//! work there.
 
 use std::fs;
 
@@ -10,8 +11,8 @@ pub const NO_BPF: &str = "this host is an unprivileged container, in which Linux
 /// Remedy for a missing `/dev/net/tun`.
 pub const ADD_TUN: &str = "give this container the device /dev/net/tun, and restart it. On a Proxmox host: pct set ID --dev0 /dev/net/tun";
 
-/// Returns whether this process is in another user namespace than the initial one, which maps all IDs to themselves
-/// (`user_namespaces(7)`).
+/// Returns whether this process is in another user namespace than the initial one, which maps all
+/// IDs to themselves (`user_namespaces(7)`).
 #[must_use]
 pub fn is_container() -> bool {
     fs::read_to_string("/proc/self/uid_map")

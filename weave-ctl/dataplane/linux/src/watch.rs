@@ -20,7 +20,8 @@ use super::link::Link;
 use super::{Mac, NetError, Netns, underlay, xfrm};
 use crate::raw_netlink;
 
-/// `RTM_NEWNEXTHOP` and `RTM_DELNEXTHOP`. With `nexthop_compat_mode=0`, no other message tells that such routes have changed.
+/// `RTM_NEWNEXTHOP` and `RTM_DELNEXTHOP`. With `nexthop_compat_mode=0`, no other message tells that
+/// such routes have changed.
 const NEXT_HOP_MESSAGES: [u16; 2] = [104, 105];
 const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Nexthop,
@@ -46,7 +47,7 @@ const MAX_DATAGRAM: usize = 1 << 16;
 
 /// Change of the network configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum KernelChange {
     /// A device was created or changed.
     Link(Box<Link>),
     /// A device was deleted or moved to another namespace.
@@ -64,24 +65,24 @@ pub enum Change {
         /// Ethernet address, if valid.
         mac: Option<Mac>,
     },
-    /// Notifications were lost, because the receive buffer was full or reading failed. The receiver must read the
-    /// complete state again.
+    /// Notifications were lost, because the receive buffer was full or reading failed. The receiver
+    /// must read the complete state again.
     Lost,
 }
 
-/// Subscription to the changes in one network namespace. Memory is bounded by one datagram and the socket's receive
-/// buffer.
-pub struct Watcher {
+/// Subscription to the changes in one network namespace. Memory is bounded by one datagram and the
+/// socket's receive buffer.
+pub struct KernelWatcher {
     socket: AsyncFd<Socket>,
     /// Subscription to IPsec policies, if the kernel has IPsec.
     policies: Option<AsyncFd<Socket>>,
     buffer: Vec<u8>,
-    ready: VecDeque<Change>,
+    ready: VecDeque<KernelChange>,
     /// End of the delay after an error, which prevents a busy loop.
     delay_until: Option<Instant>,
 }
 
-impl Watcher {
+impl KernelWatcher {
     /// Subscribes to changes. All changes after the return are reported.
     ///
     /// # Errors
@@ -109,7 +110,7 @@ impl Watcher {
     ///
     /// # Errors
     /// If the runtime can no longer poll the socket.
-    pub async fn next(&mut self) -> Result<Change, NetError> {
+    pub async fn next(&mut self) -> Result<KernelChange, NetError> {
         loop {
             if let Some(change) = self.ready.pop_front() {
                 return Ok(change);
@@ -131,18 +132,20 @@ impl Watcher {
             match guard.try_io(|socket| socket.get_ref().recv_from(&mut self.buffer, 0)) {
                 Ok(Ok(_)) if is_policy => {
                     if !xfrm::is_own_change(&self.buffer) {
-                        return Ok(Change::Route);
+                        return Ok(KernelChange::Route);
                     }
                 }
                 Ok(Ok((_, from))) if from.port_number() == 0 => read(&self.buffer, &mut self.ready),
                 // Messages from senders other than the kernel are ignored.
                 Ok(Ok(_)) | Err(_) => {}
-                Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOBUFS) => return Ok(Change::Lost),
+                Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOBUFS) => {
+                    return Ok(KernelChange::Lost);
+                }
                 Ok(Err(e)) if e.kind() == io::ErrorKind::Interrupted => {}
                 Ok(Err(e)) => {
                     tracing::debug!(error = %e, "cannot read network changes");
                     self.delay_until = Some(Instant::now() + ERROR_DELAY);
-                    return Ok(Change::Lost);
+                    return Ok(KernelChange::Lost);
                 }
             }
         }
@@ -155,15 +158,16 @@ fn subscribe() -> io::Result<Socket> {
     Ok(socket)
 }
 
-fn read(datagram: &[u8], into: &mut VecDeque<Change>) {
+fn read(datagram: &[u8], into: &mut VecDeque<KernelChange>) {
     for raw in raw_netlink::messages(datagram) {
         if NEXT_HOP_MESSAGES.contains(&raw.kind) {
-            into.push_back(Change::Route);
+            into.push_back(KernelChange::Route);
             continue;
         }
 
-        // Messages of the bridge family describe ports and their MAC addresses. Each new container causes several,
-        // which are not worth decoding. The family follows the header in all messages.
+        // Messages of the bridge family describe ports and their MAC addresses. Each new container
+        // causes several, which are not worth decoding. The family follows the header in all
+        // messages.
         if raw.body.first().copied().map(AddressFamily::from) != Some(AddressFamily::Bridge)
             && let Ok(message) = NetlinkMessage::<Message>::deserialize(raw.whole)
             && let NetlinkPayload::InnerMessage(message) = message.payload
@@ -173,24 +177,26 @@ fn read(datagram: &[u8], into: &mut VecDeque<Change>) {
     }
 }
 
-fn change(message: &Message) -> Option<Change> {
+fn change(message: &Message) -> Option<KernelChange> {
     match message {
         Message::NewLink(link) | Message::DelLink(link)
             if link.header.interface_family != AddressFamily::Unspec =>
         {
             None
         }
-        Message::NewLink(link) => Some(Change::Link(Box::new(Link::from_message(link)))),
-        Message::DelLink(link) => Some(Change::LinkDeleted(Box::new(Link::from_message(link)))),
+        Message::NewLink(link) => Some(KernelChange::Link(Box::new(Link::from_message(link)))),
+        Message::DelLink(link) => Some(KernelChange::LinkDeleted(Box::new(Link::from_message(
+            link,
+        )))),
         // Link-local addresses and their routes are ignored, because each new interface gets them.
         Message::NewAddress(address) | Message::DelAddress(address) => {
             (!underlay::address(address).is_some_and(weave_types::socket_address::is_link_local))
-                .then_some(Change::Address)
+                .then_some(KernelChange::Address)
         }
         Message::NewRoute(route) | Message::DelRoute(route) => {
-            (!is_automatic(route)).then_some(Change::Route)
+            (!is_automatic(route)).then_some(KernelChange::Route)
         }
-        Message::NewRule(_) | Message::DelRule(_) => Some(Change::Route),
+        Message::NewRule(_) | Message::DelRule(_) => Some(KernelChange::Route),
         Message::NewNeighbour(neighbour) => {
             let now = underlay::read(neighbour);
             let mac = if now.usable { now.mac } else { None };
@@ -211,7 +217,7 @@ fn is_automatic(route: &RouteMessage) -> bool {
     })
 }
 
-fn neighbour_change(message: &NeighbourMessage, mac: Option<Mac>) -> Option<Change> {
+fn neighbour_change(message: &NeighbourMessage, mac: Option<Mac>) -> Option<KernelChange> {
     let ip = message
         .attributes
         .iter()
@@ -221,7 +227,7 @@ fn neighbour_change(message: &NeighbourMessage, mac: Option<Mac>) -> Option<Chan
             _ => None,
         })?;
 
-    Some(Change::Neighbour {
+    Some(KernelChange::Neighbour {
         ip,
         oif: message.header.ifindex,
         mac,
@@ -235,7 +241,11 @@ mod tests {
     use crate::testing::{ip, new_host};
 
     /// Reads until the expected change arrives.
-    async fn expect(watcher: &mut Watcher, wanted: impl Fn(&Change) -> bool, what: &str) {
+    async fn expect(
+        watcher: &mut KernelWatcher,
+        wanted: impl Fn(&KernelChange) -> bool,
+        what: &str,
+    ) {
         let reading = async { while !wanted(&watcher.next().await.unwrap()) {} };
         assert!(
             tokio::time::timeout(Duration::from_secs(20), reading)
@@ -249,34 +259,34 @@ mod tests {
     #[ignore = "needs root"]
     async fn changes_are_reported() {
         let nl = new_host().await;
-        let mut watcher = Watcher::open(nl.ns()).await.unwrap();
+        let mut watcher = KernelWatcher::open(nl.ns()).await.unwrap();
         ip(nl.ns(), "link add br0 type bridge").await;
         ip(nl.ns(), "link add eth0 type veth peer name x").await;
         let br = nl.link("br0").await.unwrap();
         let eth = nl.link("eth0").await.unwrap();
         ip(nl.ns(), "link set eth0 up master br0").await;
-        let port = |c: &Change| matches!(c, Change::Link(link) if link.up && link.name == "eth0" && link.master == Some(br.index));
+        let port = |c: &KernelChange| matches!(c, KernelChange::Link(link) if link.up && link.name == "eth0" && link.master == Some(br.index));
         expect(&mut watcher, port, "a port").await;
 
         // A port that leaves the bridge is not a deleted device.
         ip(nl.ns(), "link set eth0 nomaster").await;
         ip(nl.ns(), "link set x up").await;
-        let free = |c: &Change| {
-            assert!(!matches!(c, Change::LinkDeleted(link) if link.name == "eth0"));
-            matches!(c, Change::Link(link) | Change::LinkDeleted(link) if link.master.is_none() && link.name == "eth0")
+        let free = |c: &KernelChange| {
+            assert!(!matches!(c, KernelChange::LinkDeleted(link) if link.name == "eth0"));
+            matches!(c, KernelChange::Link(link) | KernelChange::LinkDeleted(link) if link.master.is_none() && link.name == "eth0")
         };
         expect(&mut watcher, free, "out of the bridge").await;
 
         ip(nl.ns(), "addr add 192.168.7.2/24 dev eth0").await;
-        expect(&mut watcher, |c| *c == Change::Address, "an address").await;
+        expect(&mut watcher, |c| *c == KernelChange::Address, "an address").await;
         ip(nl.ns(), "route add 10.0.0.0/8 via 192.168.7.1").await;
-        expect(&mut watcher, |c| *c == Change::Route, "a route").await;
+        expect(&mut watcher, |c| *c == KernelChange::Route, "a route").await;
 
-        let mut next_hops = Watcher::open(nl.ns()).await.unwrap();
+        let mut next_hops = KernelWatcher::open(nl.ns()).await.unwrap();
         ip(nl.ns(), "nexthop add id 1 via 192.168.7.1 dev eth0").await;
-        expect(&mut next_hops, |c| *c == Change::Route, "a next hop").await;
+        expect(&mut next_hops, |c| *c == KernelChange::Route, "a next hop").await;
 
-        let neighbour = |mac| Change::Neighbour {
+        let neighbour = |mac| KernelChange::Neighbour {
             ip: [192, 168, 7, 1].into(),
             oif: eth.index,
             mac,
@@ -289,7 +299,7 @@ mod tests {
         expect(&mut watcher, |c| *c == neighbour(None), "no neighbour").await;
 
         ip(nl.ns(), "link del eth0").await;
-        let gone = |c: &Change| matches!(c, Change::LinkDeleted(link) if link.index == eth.index);
+        let gone = |c: &KernelChange| matches!(c, KernelChange::LinkDeleted(link) if link.index == eth.index);
         expect(&mut watcher, gone, "gone").await;
     }
 
@@ -297,13 +307,13 @@ mod tests {
     #[ignore = "needs root"]
     async fn lost_notifications_are_reported() {
         let nl = new_host().await;
-        let mut watcher = Watcher::open(nl.ns()).await.unwrap();
+        let mut watcher = KernelWatcher::open(nl.ns()).await.unwrap();
         let lo = nl.link("lo").await.unwrap();
         watcher.socket.get_ref().set_rx_buf_sz(1024_usize).unwrap();
         for mtu in 1000..1100 {
             nl.set_mtu(&lo, mtu).await.unwrap();
         }
-        expect(&mut watcher, |c| *c == Change::Lost, "lost").await;
+        expect(&mut watcher, |c| *c == KernelChange::Lost, "lost").await;
     }
 
     #[test]

@@ -1,7 +1,10 @@
-//! IPsec in the kernel (XFRM): the ESP states and policies that protect VXLAN (wire.md 8.9). All of them have weave's
-//! request ID, by which they are found again. Those of other programs are never changed.
+//! IPsec in the kernel (XFRM): the ESP states and policies that protect VXLAN (wire.md 8.9). All of
+//! them have weave's request ID, by which they are found again. Those of other programs are never
+//! changed.
 //!
-//! `Xfrm` is the netlink connection through which states and policies are added, listed and deleted. It also reads the policies of other programs, so that the caller can tell whether they cover traffic to a peer.
+//! `Xfrm` is the netlink connection through which states and policies are added, listed and
+//! deleted. It also reads the policies of other programs, so that the caller can tell whether they
+//! cover traffic to a peer.
 
 pub mod device;
 mod entries;
@@ -26,7 +29,7 @@ use weave_types::address::IpNetwork;
 use crate::link::ignore_errno;
 use crate::{NetError, Netns};
 
-pub use entries::{Direction, Packets, Policy, State};
+pub use entries::{Direction, EspPolicy, EspState, PolicyScope};
 
 /// Request ID of weave's states and policies: "weav" in ASCII.
 const REQUEST_ID: u32 = 0x7765_6176;
@@ -42,7 +45,8 @@ const UDP: u8 = libc::IPPROTO_UDP as u8;
 pub(crate) struct ForeignPolicy(UserPolicyInfo);
 
 impl ForeignPolicy {
-    /// Returns whether the policy may apply to VXLAN between `local` and a neighbour. Marks are ignored.
+    /// Returns whether the policy may apply to VXLAN between `local` and a neighbour. Marks are
+    /// ignored.
     pub(crate) fn covers(&self, local: IpAddr, remote: SocketAddr) -> bool {
         let selector = &self.0.selector;
         let contains = |address, prefix, wanted| {
@@ -61,8 +65,8 @@ impl ForeignPolicy {
     }
 }
 
-/// Returns the first template of a policy in a message of the kernel: `Some(None)` if it has none, `None` if the message
-/// cannot be parsed or has another subject.
+/// Returns the first template of a policy in a message of the kernel: `Some(None)` if it has none,
+/// `None` if the message cannot be parsed or has another subject.
 fn template_in(message: &[u8]) -> Option<Option<UserTemplate>> {
     match NetlinkMessage::deserialize(message).ok()?.payload {
         NetlinkPayload::InnerMessage(
@@ -72,7 +76,8 @@ fn template_in(message: &[u8]) -> Option<Option<UserTemplate>> {
     }
 }
 
-/// Returns whether a policy belongs to another program, and encrypts or blocks this host's own packets. `message` is the kernel's whole message about it.
+/// Returns whether a policy belongs to another program, and encrypts or blocks this host's own
+/// packets. `message` is the kernel's whole message about it.
 fn is_foreign_restriction(info: &UserPolicyInfo, message: &[u8]) -> bool {
     matches!(info.direction, XFRM_POLICY_IN | XFRM_POLICY_OUT)
         && match template_in(message) {
@@ -107,7 +112,7 @@ impl Xfrm {
     /// # Errors
     /// If it has not; see [`is_unsupported`].
     pub fn check_support(&self) -> Result<(), NetError> {
-        let state = State {
+        let state = EspState {
             direction: Direction::Out,
             local: Ipv4Addr::LOCALHOST.into(),
             remote: (Ipv4Addr::LOCALHOST, 1).into(),
@@ -122,12 +127,12 @@ impl Xfrm {
         self.delete_state(state)
     }
 
-    /// Adds a state. `key`: 32 bytes for AES-256, then 4 bytes of salt. Decrypted packets that enter the host's stack get
-    /// [`DECRYPTED_MARK`].
+    /// Adds a state. `key`: 32 bytes for AES-256, then 4 bytes of salt. Decrypted packets that
+    /// enter the host's stack get [`DECRYPTED_MARK`].
     ///
     /// # Errors
     /// `EEXIST` if the SPI is in use; see also [`is_unsupported`].
-    pub fn add_state(&self, state: State, key: &[u8; 36]) -> Result<(), NetError> {
+    pub fn add_state(&self, state: EspState, key: &[u8; 36]) -> Result<(), NetError> {
         let mut alg_name = [0; 64];
         alg_name[..ALGORITHM.len()].copy_from_slice(ALGORITHM);
 
@@ -166,9 +171,10 @@ impl Xfrm {
             ]);
         }
 
-        // A state that names a device makes the kernel load `esp4_offload` or `esp6_offload`, unless that is forbidden.
-        // The loopback device offloads nothing itself, so the state is an ordinary one. With the module, all new states use
-        // GSO and GRO, also those of other programs: if there are any, the choice is left to the administrator.
+        // A state that names a device makes the kernel load `esp4_offload` or `esp6_offload`,
+        // unless that is forbidden. The loopback device offloads nothing itself, so the state is an
+        // ordinary one. With the module, all new states use GSO and GRO, also those of other
+        // programs: if there are any, the choice is left to the administrator.
         static HAS_ASKED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
         if state.ports.is_none()
             && !HAS_ASKED[usize::from(state.local.is_ipv6())].swap(true, Ordering::Relaxed)
@@ -190,7 +196,7 @@ impl Xfrm {
     }
 
     /// Asks the kernel to add a state with these attributes.
-    fn send_state(&self, state: State, nlas: Vec<XfrmAttrs>) -> Result<(), NetError> {
+    fn send_state(&self, state: EspState, nlas: Vec<XfrmAttrs>) -> Result<(), NetError> {
         let user_sa_info = state.info();
         let message = state::ModifyMessage { user_sa_info, nlas };
         self.change("add an ESP state", XfrmMessage::AddSa(message))
@@ -200,7 +206,7 @@ impl Xfrm {
     ///
     /// # Errors
     /// If the kernel refuses the deletion.
-    pub fn delete_state(&self, state: State) -> Result<(), NetError> {
+    pub fn delete_state(&self, state: EspState) -> Result<(), NetError> {
         self.delete_listed_state(&state.info())
     }
 
@@ -219,11 +225,12 @@ impl Xfrm {
         self.change("delete an ESP state", XfrmMessage::DeleteSa(message))
     }
 
-    /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows any of weave's states.
+    /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows any of weave's
+    /// states.
     ///
     /// # Errors
     /// If the kernel rejects the policy.
-    pub fn set_policy(&self, policy: Policy, spi: u32) -> Result<(), NetError> {
+    pub fn set_policy(&self, policy: EspPolicy, spi: u32) -> Result<(), NetError> {
         let template = UserTemplate {
             id: Id {
                 daddr: Address::default(),
@@ -247,7 +254,7 @@ impl Xfrm {
     ///
     /// # Errors
     /// If the kernel refuses the deletion.
-    pub fn delete_policy(&self, policy: Policy) -> Result<(), NetError> {
+    pub fn delete_policy(&self, policy: EspPolicy) -> Result<(), NetError> {
         self.delete_listed_policy(&policy.info(), Vec::new())
     }
 
@@ -272,9 +279,10 @@ impl Xfrm {
     ///
     /// # Errors
     /// If the kernel does not list the IPsec states.
-    pub fn states(&self) -> Result<Vec<(State, u64)>, NetError> {
-        // While an IKE daemon listens, the kernel replaces a missing state by a placeholder with the same request ID
-        // and SPI (`XFRM_STATE_ACQ`). It has neither key nor flags, and expires by itself.
+    pub fn states(&self) -> Result<Vec<(EspState, u64)>, NetError> {
+        // While an IKE daemon listens, the kernel replaces a missing state by a placeholder with
+        // the same request ID and SPI (`XFRM_STATE_ACQ`). It has neither key nor flags, and expires
+        // by itself.
         let ours = self.all_states()?.filter(|message| {
             let info = &message.user_sa_info;
             info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0
@@ -289,7 +297,7 @@ impl Xfrm {
                     _ => None,
                 });
                 let info = &message.user_sa_info;
-                (State::from_info(info, ports), info.lifetime_cur.packets)
+                (EspState::from_info(info, ports), info.lifetime_cur.packets)
             })
             .collect())
     }
@@ -298,21 +306,22 @@ impl Xfrm {
     ///
     /// # Errors
     /// If the kernel does not list the IPsec policies.
-    pub fn policies(&self) -> Result<Vec<(Policy, u32)>, NetError> {
+    pub fn policies(&self) -> Result<Vec<(EspPolicy, u32)>, NetError> {
         Ok(self
             .all_policies()?
             .filter_map(|message| {
                 let template =
                     template(&message).filter(|template| template.reqid == REQUEST_ID)?;
                 Some((
-                    Policy::from_info(&message.user_policy_info),
+                    EspPolicy::from_info(&message.user_policy_info),
                     template.id.spi,
                 ))
             })
             .collect())
     }
 
-    /// Returns the policies of other programs for this host's own packets, except those that only exempt some.
+    /// Returns the policies of other programs for this host's own packets, except those that only
+    /// exempt some.
     pub(crate) fn foreign_policies(&self) -> Result<Vec<ForeignPolicy>, NetError> {
         let request = raw_netlink::request(XFRM_MSG_GETPOLICY, NLM_F_DUMP, 0, &[]);
         let mut found = Vec::new();
@@ -330,8 +339,8 @@ impl Xfrm {
         Ok(found)
     }
 
-    /// Deletes all states and policies of weave. The caller must have stopped VXLAN to their neighbours, which would
-    /// otherwise leave unencrypted.
+    /// Deletes all states and policies of weave. The caller must have stopped VXLAN to their
+    /// neighbours, which would otherwise leave unencrypted.
     ///
     /// # Errors
     /// If states or policies cannot be listed or deleted. Stops at the first failure.
@@ -345,7 +354,8 @@ impl Xfrm {
             .try_for_each(|(policy, _)| self.delete_policy(policy))
     }
 
-    /// Deletes the policies that Weave Net 2 has left, and its states between the same addresses (wire.md 8.9).
+    /// Deletes the policies that Weave Net 2 has left, and its states between the same addresses
+    /// (wire.md 8.9).
     pub(crate) fn clear_weave_net(&self) -> Result<(), NetError> {
         let mut pairs = Vec::new();
         for message in self.all_policies()? {

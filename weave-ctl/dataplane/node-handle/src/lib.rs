@@ -1,5 +1,5 @@
-//! Queue between the daemon's loop, which owns the [`Node`](weave_node::Node), and all other tasks. They can tell the
-//! node of events and send it requests, and have no other access to it.
+//! Queue between the daemon's loop, which owns the [`Node`](weave_node::Node), and all other tasks.
+//! They can tell the node of events and send it requests, and have no other access to it.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Mutex, MutexGuard, mpsc, oneshot, watch};
 use weave_names::zone::SharedZone;
 use weave_node::names::ZoneUpdate;
-use weave_node::{Input, Reply, Request, RequestError, RequestId};
+use weave_node::{NodeInput, NodeRequest, Reply, RequestError, RequestId};
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
 pub mod peer_names;
 mod requests;
 
-pub use requests::{Allocation, Existing, IfRemoved, Removal};
+pub use requests::{AllocateOptions, ExistingTargets, IfRemoved, RemovalMode};
 
 /// Capacity of the queue; senders wait when it is full.
 const CAPACITY: usize = 1024;
@@ -32,40 +32,40 @@ type Unicast = (PeerName, Vec<u8>);
 type Answer = oneshot::Sender<Result<Reply, RequestError>>;
 
 /// Value of a [`Reply`].
-trait Replied: TryFrom<Reply, Error = RequestError> {}
-impl<T: TryFrom<Reply, Error = RequestError>> Replied for T {}
+trait ReplyValue: TryFrom<Reply, Error = RequestError> {}
+impl<T: TryFrom<Reply, Error = RequestError>> ReplyValue for T {}
 
 /// Sending end of the queue. Cheap to clone. Dropping the future of a request cancels the request.
 #[derive(Clone)]
 pub struct NodeHandle {
-    queue: mpsc::Sender<(Input, Option<Answer>)>,
+    queue: mpsc::Sender<(NodeInput, Option<Answer>)>,
     next_request: Arc<AtomicU64>,
     unicasts: Arc<Mutex<mpsc::Receiver<Unicast>>>,
-    zone: Zone,
+    zone: WatchedZone,
     networks: watch::Sender<Arc<Networks>>,
 }
 
 /// Receiving end of the queue, with the clients that wait for an answer.
-pub struct Inbox {
-    queue: mpsc::Receiver<(Input, Option<Answer>)>,
+pub struct NodeInbox {
+    queue: mpsc::Receiver<(NodeInput, Option<Answer>)>,
     waiting: HashMap<RequestId, Answer>,
     unicasts: mpsc::Sender<Unicast>,
-    zone: Zone,
+    zone: WatchedZone,
     networks: watch::Sender<Arc<Networks>>,
 }
 
 /// Answers of the DNS server, and the signal of their changes.
 #[derive(Clone, Default)]
-struct Zone {
+struct WatchedZone {
     answers: SharedZone,
     changes: watch::Sender<()>,
 }
 
 /// Creates a queue.
 #[must_use]
-pub fn channel() -> (NodeHandle, Inbox) {
+pub fn channel() -> (NodeHandle, NodeInbox) {
     let (sender, queue) = mpsc::channel(CAPACITY);
-    let zone = Zone::default();
+    let zone = WatchedZone::default();
     let networks = watch::Sender::default();
     let (unicasts, unicast_receiver) = mpsc::channel(MAX_UNICASTS);
 
@@ -76,7 +76,7 @@ pub fn channel() -> (NodeHandle, Inbox) {
         unicasts: Arc::new(Mutex::new(unicast_receiver)),
         next_request: Arc::new(AtomicU64::new(1)),
     };
-    let inbox = Inbox {
+    let inbox = NodeInbox {
         queue,
         waiting: HashMap::new(),
         unicasts,
@@ -87,23 +87,23 @@ pub fn channel() -> (NodeHandle, Inbox) {
     (handle, inbox)
 }
 
-impl Inbox {
+impl NodeInbox {
     /// Waits for the next input; `None` if all handles are gone. Cancel-safe.
-    pub async fn next(&mut self) -> Option<Input> {
+    pub async fn next(&mut self) -> Option<NodeInput> {
         let message = self.queue.recv().await?;
         Some(self.register(message))
     }
 
     /// Returns the next input if there is one.
-    pub fn try_next(&mut self) -> Option<Input> {
+    pub fn try_next(&mut self) -> Option<NodeInput> {
         let message = self.queue.try_recv().ok()?;
         Some(self.register(message))
     }
 
-    fn register(&mut self, (input, answer): (Input, Option<Answer>)) -> Input {
+    fn register(&mut self, (input, answer): (NodeInput, Option<Answer>)) -> NodeInput {
         match (&input, answer) {
-            (Input::Request(id, _), Some(answer)) => drop(self.waiting.insert(*id, answer)),
-            (Input::Cancel(id), _) => drop(self.waiting.remove(id)),
+            (NodeInput::Request(id, _), Some(answer)) => drop(self.waiting.insert(*id, answer)),
+            (NodeInput::Cancel(id), _) => drop(self.waiting.remove(id)),
             _ => {}
         }
         input
@@ -148,7 +148,7 @@ impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.pending
             && let Err(mpsc::error::TrySendError::Full((cancel, _))) =
-                self.node.queue.try_send((Input::Cancel(id), None))
+                self.node.queue.try_send((NodeInput::Cancel(id), None))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let node = self.node.clone();
@@ -170,7 +170,8 @@ impl NodeHandle {
         self.zone.changes.subscribe()
     }
 
-    /// Returns the named networks. The table is empty until the loop's first turn; [`Self::started`] waits for that.
+    /// Returns the named networks. The table is empty until the loop's first turn;
+    /// [`Self::started`] waits for that.
     #[must_use]
     pub fn networks(&self) -> Arc<Networks> {
         Arc::clone(&self.networks.borrow())
@@ -182,18 +183,19 @@ impl NodeHandle {
         self.networks.subscribe()
     }
 
-    /// Returns the queue of other peers' messages to the [unicast channel](weave_node::unicast), which has one reader at a time.
+    /// Returns the queue of other peers' messages to the [unicast channel](weave_node::unicast),
+    /// which has one reader at a time.
     pub async fn unicasts(&self) -> MutexGuard<'_, mpsc::Receiver<Unicast>> {
         self.unicasts.lock().await
     }
 
     /// Queues an input, waiting while the queue is full. Does nothing after the loop has ended.
-    pub async fn tell(&self, input: Input) {
+    pub async fn tell(&self, input: NodeInput) {
         let _ = self.queue.send((input, None)).await;
     }
 
     /// Queues an input unless the queue is full; for events that are repeated anyway.
-    pub fn offer(&self, input: Input) {
+    pub fn offer(&self, input: NodeInput) {
         let _ = self.queue.try_send((input, None));
     }
 
@@ -201,12 +203,12 @@ impl NodeHandle {
     ///
     /// # Errors
     /// The error of the request, or [`RequestError::Stopping`] if the loop ends first.
-    async fn ask<T: Replied>(&self, request: Request) -> Result<T, RequestError> {
+    async fn ask<T: ReplyValue>(&self, request: NodeRequest) -> Result<T, RequestError> {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (answer, reply) = oneshot::channel();
         let _ = self
             .queue
-            .send((Input::Request(id, request), Some(answer)))
+            .send((NodeInput::Request(id, request), Some(answer)))
             .await;
 
         let mut guard = CancelOnDrop {
@@ -219,14 +221,15 @@ impl NodeHandle {
         reply.unwrap_or(Err(RequestError::Stopping))?.try_into()
     }
 
-    /// Same as [`Self::ask`], for a request that may meet a failing disk. The node then refuses all pending requests, even
-    /// those that need no disk. So the request is repeated after another attempt to save.
+    /// Same as [`Self::ask`], for a request that may meet a failing disk. The node then refuses all
+    /// pending requests, even those that need no disk. So the request is repeated after another
+    /// attempt to save.
     ///
     /// # Errors
     /// Same as [`Self::ask`].
-    async fn ask_with_retry<T: Replied>(
+    async fn ask_with_retry<T: ReplyValue>(
         &self,
-        request: impl Fn() -> Request,
+        request: impl Fn() -> NodeRequest,
     ) -> Result<T, RequestError> {
         for tries in 0..MAX_RETRIES {
             match self.ask(request()).await {
@@ -234,7 +237,7 @@ impl NodeHandle {
                 result => return result,
             }
 
-            match self.ask::<()>(Request::RetryDisk).await {
+            match self.ask::<()>(NodeRequest::RetryDisk).await {
                 Err(error) if tries > 0 => return Err(error),
                 _ => {}
             }

@@ -1,7 +1,9 @@
-//! Peer addresses as users write them, `host[:port]` (wire.md 5.1), and their resolution. Commas separate several addresses
-//! of one peer, as a token has them.
+//! Peer addresses as users write them, `host[:port]` (wire.md 5.1), and their resolution. Commas
+//! separate several addresses of one peer, as a token has them.
 //!
-//! `ParsedPeers` separates IP addresses from host names without any DNS query. `resolve` and `resolve_again` look the names up, and if there are several addresses, choose the one that accepts a connection first.
+//! `ParsedPeers` separates IP addresses from host names without any DNS query. `resolve` and
+//! `resolve_again` look the names up, and if there are several addresses, choose the one that
+//! accepts a connection first.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
@@ -12,14 +14,16 @@ use weave_membership::roster::token::{RECOVERY_PREFIX, TOKEN_PREFIX};
 use weave_mesh::targets::ResolvedPeer;
 use weave_transport as transport;
 use weave_types::socket_address::is_link_local;
-use weave_types::usable::{self, Unusable};
+use weave_types::usable::{self, UnusableValue};
 
 /// Time limit for a name that was resolved before.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for the first resolution; the C library queries unresponsive servers one after the other.
+/// Time limit for the first resolution; the C library queries unresponsive servers one after the
+/// other.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time after which the next address of a name is tried, while the previous attempt still runs (RFC 8305 section 8).
+/// Time after which the next address of a name is tried, while the previous attempt still runs (RFC
+/// 8305 section 8).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of addresses that are tried for one peer.
 const MAX_ADDRESSES: usize = 16;
@@ -42,7 +46,7 @@ pub enum PeerError {
     )]
     NoInterface(String, IpAddr),
     #[error("the peer address {0}")]
-    Unusable(#[from] Unusable),
+    Unusable(#[from] UnusableValue),
     #[error("cannot resolve peer \"{host}\": {why}")]
     Unresolved { host: String, why: String },
 }
@@ -81,7 +85,8 @@ impl ParsedPeers {
 
 /// Checks one address of the peer `text`. Returns `None` for a host name.
 fn classify(text: &str, part: &str, our_port: u16) -> Result<Option<ResolvedPeer>, PeerError> {
-    // Reject secrets that were given by mistake, because peers are logged, shown to all users and sent to DNS servers.
+    // Reject secrets that were given by mistake, because peers are logged, shown to all users and
+    // sent to DNS servers.
     if text.contains(TOKEN_PREFIX) {
         return Err(PeerError::Token);
     }
@@ -102,8 +107,8 @@ fn classify(text: &str, part: &str, our_port: u16) -> Result<Option<ResolvedPeer
     Ok(Some(resolved(text, ip, port, our_port)))
 }
 
-/// Splits a link-local address from the name or index of its interface: `fe80::1%eth0` (RFC 4007 section 11). Such a
-/// peer is resolved like a host name, because the interface may appear later.
+/// Splits a link-local address from the name or index of its interface: `fe80::1%eth0` (RFC 4007
+/// section 11). Such a peer is resolved like a host name, because the interface may appear later.
 fn split_zone(host: &str) -> Option<(Ipv6Addr, &str)> {
     let (ip, interface) = host.split_once('%')?;
     let ip = ip.parse().ok().filter(Ipv6Addr::is_unicast_link_local)?;
@@ -122,7 +127,8 @@ fn resolved(text: &str, ip: IpAddr, port: Option<u16>, our_port: u16) -> Resolve
     }
 }
 
-/// Resolves a host name for the first time. `from` is the address from which this host dials, if given.
+/// Resolves a host name for the first time. `from` is the address from which this host dials, if
+/// given.
 ///
 /// # Errors
 /// Fails if the text is invalid, or the name has no address.
@@ -142,8 +148,9 @@ pub async fn resolve(
         })
 }
 
-/// Resolves a peer again and returns the new address if it no longer has the address `known` (wire.md 12.6), or if
-/// another of its addresses answers sooner. Returns `None` if it cannot be resolved.
+/// Resolves a peer again and returns the new address if it no longer has the address `known`
+/// (wire.md 12.6), or if another of its addresses answers sooner. Returns `None` if it cannot be
+/// resolved.
 pub async fn resolve_again(
     text: &str,
     known: SocketAddr,
@@ -163,7 +170,8 @@ pub async fn resolve_again(
     (peer.addr != known).then_some(peer)
 }
 
-/// Returns all addresses of a peer. A name that cannot be resolved is an error only if the peer has no other address.
+/// Returns all addresses of a peer. A name that cannot be resolved is an error only if the peer has
+/// no other address.
 async fn candidates(
     text: &str,
     our_port: u16,
@@ -220,8 +228,8 @@ async fn addresses_of_host(
         .collect())
 }
 
-/// Returns the addresses of a name that can be dialled from the address `from`, in the order in which the C library
-/// recommends them (RFC 6724).
+/// Returns the addresses of a name that can be dialled from the address `from`, in the order in
+/// which the C library recommends them (RFC 6724).
 async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>> {
     let found = tokio::net::lookup_host((host, 0)).await?;
 
@@ -237,9 +245,10 @@ async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>
     Ok(addresses)
 }
 
-/// Dials the addresses shortly after each other, and returns the one that accepts the connection first (RFC 8305). Returns
-/// `None` if none does, or if there is no choice. IPv6 goes before IPv4, and `known` before both, so that a name server
-/// which rotates its answers does not move the peer with each lookup.
+/// Dials the addresses shortly after each other, and returns the one that accepts the connection
+/// first (RFC 8305). Returns `None` if none does, or if there is no choice. IPv6 goes before IPv4,
+/// and `known` before both, so that a name server which rotates its answers does not move the peer
+/// with each lookup.
 async fn first_to_answer(
     found: &[ResolvedPeer],
     known: Option<SocketAddr>,
@@ -257,7 +266,8 @@ async fn first_to_answer(
     for peer in ordered {
         attempts.spawn(async move {
             let stream = transport::dial(peer.addr, from).await.ok()?;
-            // Another site may use the same private subnet, so this host may have the peer's address itself. Ignore such a connection.
+            // Another site may use the same private subnet, so this host may have the peer's
+            // address itself. Ignore such a connection.
             let is_own =
                 stream.local_addr().ok()?.ip() == peer.addr.ip() && !peer.addr.ip().is_loopback();
             (!is_own).then_some(peer)

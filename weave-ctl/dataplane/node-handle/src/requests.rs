@@ -1,7 +1,10 @@
-//! One method for each [`Request`]. This is the only place that pairs a request with the type of its reply, so a caller
-//! cannot ask for the wrong one. Besides its own errors, each fails with [`RequestError::Stopping`] once the node ends.
+//! One method for each [`Request`]. This is the only place that pairs a request with the type of
+//! its reply, so a caller cannot ask for the wrong one. Besides its own errors, each fails with
+//! [`RequestError::Stopping`] once the node ends.
 //!
-//! The methods are grouped by subject: peers, named networks, address allocation, DNS names, cluster membership and network policy. Most of those that write to the disk retry after a failed save.
+//! The methods are grouped by subject: peers, named networks, address allocation, DNS names,
+//! cluster membership and network policy. Most of those that write to the disk retry after a failed
+//! save.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,28 +13,28 @@ use weave_api_types::v1::cluster::{
     AppliedRevocation, ChangeGrants, FinishPassword, HostGrants, Invitation, InvitationList,
     LockCluster, Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
 };
-use weave_ipam::adopt::Adopted;
-use weave_ipam::operations::{ClaimOptions, Preference};
+use weave_ipam::adopt::AdoptionOutcome;
+use weave_ipam::operations::{AddressPreference, ClaimOptions};
 use weave_membership::roster::{Fingerprint, PublicKey, SecretKey};
 use weave_mesh::crypto::Password;
-use weave_names::entry::{Id, NameScope, State};
-use weave_names::names::Filter;
+use weave_names::entry::{DnsEntryId, DnsEntryState, NameScope};
+use weave_names::names::NameFilter;
 use weave_node::policy::{Labelling, PolicyRequest, PolicyView};
-use weave_node::{Detail, NodeReport, Request, RequestError, Targets, TrustRequest};
+use weave_node::{NodeReport, NodeRequest, PeersToDial, ReportDetail, RequestError, TrustRequest};
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
-use weave_types::network::{GatewayChoice, Holder, Network, NetworkName, NetworkSpec};
+use weave_types::network::{GatewayChoice, Network, NetworkHolder, NetworkName, NetworkSpec};
 
 use crate::peer_names::ParsedPeers;
-use crate::{NodeHandle, Replied};
+use crate::{NodeHandle, ReplyValue};
 
 /// Options of [`NodeHandle::allocate`].
 #[derive(Debug, Clone, Default)]
-pub struct Allocation {
+pub struct AllocateOptions {
     /// `None` for the default subnet.
     pub subnet: Option<Cidr>,
-    pub preference: Preference,
+    pub preference: AddressPreference,
     /// Whether the address is released when the owner's container ends.
     pub is_container: bool,
     /// Whether to answer before the address is saved. [`NodeHandle::confirm`] waits for that.
@@ -40,7 +43,7 @@ pub struct Allocation {
 
 /// What [`NodeHandle::connect`] does with the earlier targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Existing {
+pub enum ExistingTargets {
     Keep,
     Replace,
 }
@@ -54,7 +57,7 @@ pub enum IfRemoved {
 
 /// Whether [`NodeHandle::remove_peer`] applies its safety checks (control.md 1.13).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Removal {
+pub enum RemovalMode {
     Checked,
     Forced,
 }
@@ -64,8 +67,10 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the daemon is stopping.
-    pub async fn report(&self, detail: Detail) -> Result<NodeReport, RequestError> {
-        Ok(*self.ask::<Box<NodeReport>>(Request::Report(detail)).await?)
+    pub async fn report(&self, detail: ReportDetail) -> Result<NodeReport, RequestError> {
+        Ok(*self
+            .ask::<Box<NodeReport>>(NodeRequest::Report(detail))
+            .await?)
     }
 
     /// Adds peers to dial, as the user wrote them. `port` is this host's mesh port.
@@ -75,7 +80,7 @@ impl NodeHandle {
     pub async fn connect(
         &self,
         peers: &[String],
-        existing: Existing,
+        existing: ExistingTargets,
         port: u16,
     ) -> Result<(), RequestError> {
         // Host names are looked up later: the name server may be slow or not available yet.
@@ -84,13 +89,13 @@ impl NodeHandle {
             names,
             errors,
         } = ParsedPeers::new(peers, port);
-        let targets = Targets {
+        let targets = PeersToDial {
             known,
             names,
-            replace: existing == Existing::Replace,
+            replace: existing == ExistingTargets::Replace,
         };
 
-        self.ask_with_retry::<()>(|| Request::Connect(targets.clone()))
+        self.ask_with_retry::<()>(|| NodeRequest::Connect(targets.clone()))
             .await?;
 
         if errors.is_empty() {
@@ -105,31 +110,33 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn started(&self) -> Result<(), RequestError> {
-        self.ask(Request::Started).await
+        self.ask(NodeRequest::Started).await
     }
 
-    /// Finds or creates a named network, and keeps it for the holder. Waits for other hosts for at most 90 s.
+    /// Finds or creates a named network, and keeps it for the holder. Waits for other hosts for at
+    /// most 90 s.
     ///
     /// # Errors
     /// If the network exists with other properties, no subnet can be had, or the disk fails.
     pub async fn hold_network(
         &self,
         spec: NetworkSpec,
-        holder: Holder,
+        holder: NetworkHolder,
     ) -> Result<Network, RequestError> {
         let mut routes = weave_types::routes::read().map_err(RequestError::internal)?;
 
-        // Docker has already created its bridge for this network, so ignore that bridge's route. It can't belong to another network, as Docker never gives two bridges the same subnet.
+        // Docker has already created its bridge for this network, so ignore that bridge's route. It
+        // can't belong to another network, as Docker never gives two bridges the same subnet.
         if matches!(
             (&holder, spec.gateway),
-            (Holder::Docker(_), GatewayChoice::At(_))
+            (NetworkHolder::Docker(_), GatewayChoice::At(_))
         ) {
             routes.retain(|route| {
                 Some(route.destination) != spec.subnet || !route.device.starts_with("br-")
             });
         }
 
-        self.change_networks(weave_networks::Request::Hold(spec, holder, routes))
+        self.change_networks(weave_networks::NetworkRequest::Hold(spec, holder, routes))
             .await
     }
 
@@ -137,8 +144,8 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn release_network(&self, holder: Holder) -> Result<(), RequestError> {
-        self.change_networks(weave_networks::Request::Release(holder))
+    pub async fn release_network(&self, holder: NetworkHolder) -> Result<(), RequestError> {
+        self.change_networks(weave_networks::NetworkRequest::Release(holder))
             .await
     }
 
@@ -147,27 +154,28 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping, or the disk fails.
     pub async fn withdraw_network(&self, name: NetworkName) -> Result<(), RequestError> {
-        self.change_networks(weave_networks::Request::Withdraw(name))
+        self.change_networks(weave_networks::NetworkRequest::Withdraw(name))
             .await
     }
 
     /// Removes a named network from all hosts.
     ///
     /// # Errors
-    /// If the network does not exist or is in use, one of its hosts does not respond, or the disk fails.
+    /// If the network does not exist or is in use, one of its hosts does not respond, or the disk
+    /// fails.
     pub async fn remove_network(&self, name: NetworkName) -> Result<(), RequestError> {
-        self.change_networks(weave_networks::Request::Remove(name))
+        self.change_networks(weave_networks::NetworkRequest::Remove(name))
             .await
     }
 
-    async fn change_networks<T: Replied>(
+    async fn change_networks<T: ReplyValue>(
         &self,
-        request: weave_networks::Request,
+        request: weave_networks::NetworkRequest,
     ) -> Result<T, RequestError> {
         let reply = self
-            .ask_with_retry(|| Request::Network(request.clone()))
+            .ask_with_retry(|| NodeRequest::Network(request.clone()))
             .await?;
-        self.ask::<()>(Request::Flush).await?;
+        self.ask::<()>(NodeRequest::Flush).await?;
         Ok(reply)
     }
 
@@ -178,9 +186,9 @@ impl NodeHandle {
     pub async fn allocate(
         &self,
         owner: &str,
-        allocation: Allocation,
+        allocation: AllocateOptions,
     ) -> Result<Cidr, RequestError> {
-        self.ask_with_retry(|| Request::Allocate {
+        self.ask_with_retry(|| NodeRequest::Allocate {
             owner: owner.to_owned(),
             subnet: allocation.subnet,
             preference: allocation.preference.clone(),
@@ -195,7 +203,7 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn confirm(&self, owner: &str, cidr: Cidr) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::Confirm {
+        self.ask_with_retry(|| NodeRequest::Confirm {
             owner: owner.to_owned(),
             cidr,
         })
@@ -212,7 +220,7 @@ impl NodeHandle {
         cidr: Cidr,
         options: ClaimOptions,
     ) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::Claim {
+        self.ask_with_retry(|| NodeRequest::Claim {
             owner: owner.to_owned(),
             cidr,
             options,
@@ -229,7 +237,7 @@ impl NodeHandle {
         owner: &str,
         subnet: Option<Cidr>,
     ) -> Result<Vec<Cidr>, RequestError> {
-        self.ask_with_retry(|| Request::Lookup {
+        self.ask_with_retry(|| NodeRequest::Lookup {
             owner: owner.to_owned(),
             subnet,
         })
@@ -241,7 +249,7 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn addresses_of(&self, owner: &str) -> Result<Vec<Cidr>, RequestError> {
-        self.ask(Request::AddressesOf(owner.to_owned())).await
+        self.ask(NodeRequest::AddressesOf(owner.to_owned())).await
     }
 
     /// Returns all owners with their addresses.
@@ -249,7 +257,7 @@ impl NodeHandle {
     /// # Errors
     /// If allocation is disabled, or the disk fails.
     pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
-        self.ask_with_retry(|| Request::Owners).await
+        self.ask_with_retry(|| NodeRequest::Owners).await
     }
 
     /// Releases one address of an owner, or all, with the names at them.
@@ -257,7 +265,7 @@ impl NodeHandle {
     /// # Errors
     /// If the owner has no such address, or the disk fails.
     pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::Release {
+        self.ask_with_retry(|| NodeRequest::Release {
             owner: owner.to_owned(),
             addr,
         })
@@ -273,19 +281,20 @@ impl NodeHandle {
         owner: &str,
         addr: Option<Address>,
     ) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::ReleaseOwned {
+        self.ask_with_retry(|| NodeRequest::ReleaseOwned {
             owner: owner.to_owned(),
             addr,
         })
         .await
     }
 
-    /// Takes an address without assigning an owner, if it is free in this host's space and its subnet has plenty of free addresses. Returns whether it did.
+    /// Takes an address without assigning an owner, if it is free in this host's space and its
+    /// subnet has plenty of free addresses. Returns whether it did.
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
     pub async fn take_free(&self, cidr: Cidr) -> Result<bool, RequestError> {
-        self.ask_with_retry(|| Request::TakeFree(cidr)).await
+        self.ask_with_retry(|| NodeRequest::TakeFree(cidr)).await
     }
 
     /// Keeps a released address from other containers, unless no other one is free.
@@ -293,7 +302,7 @@ impl NodeHandle {
     /// # Errors
     /// If allocation is disabled.
     pub async fn spare(&self, addr: Address, time: Duration) -> Result<(), RequestError> {
-        self.ask(Request::Spare(addr, time)).await
+        self.ask(NodeRequest::Spare(addr, time)).await
     }
 
     /// Waits until the address ring exists.
@@ -301,15 +310,15 @@ impl NodeHandle {
     /// # Errors
     /// If allocation is disabled, or the disk fails.
     pub async fn prime(&self) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::Prime).await
+        self.ask_with_retry(|| NodeRequest::Prime).await
     }
 
     /// Joins the conflicting address ring of a peer.
     ///
     /// # Errors
     /// If there is no such conflict, or the disk fails.
-    pub async fn adopt(&self, peer: Option<&str>) -> Result<Adopted, RequestError> {
-        self.ask_with_retry(|| Request::Adopt(peer.map(str::to_owned)))
+    pub async fn adopt(&self, peer: Option<&str>) -> Result<AdoptionOutcome, RequestError> {
+        self.ask_with_retry(|| NodeRequest::Adopt(peer.map(str::to_owned)))
             .await
     }
 
@@ -318,7 +327,7 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn depart(&self) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::Depart).await
+        self.ask_with_retry(|| NodeRequest::Depart).await
     }
 
     /// Ends the hold on a restored host.
@@ -326,29 +335,31 @@ impl NodeHandle {
     /// # Errors
     /// If hosts have not answered and `force` is not set, this host is shut out, or the disk fails.
     pub async fn confirm_restore(&self, force: bool) -> Result<(), RequestError> {
-        self.ask(Request::ConfirmRestore { force }).await
+        self.ask(NodeRequest::ConfirmRestore { force }).await
     }
 
-    /// Gives up the lease of an ephemeral host, and waits until its lessor knows that, if it is reachable.
+    /// Gives up the lease of an ephemeral host, and waits until its lessor knows that, if it is
+    /// reachable.
     ///
     /// # Errors
     /// If the daemon stops.
     pub async fn leave(&self) -> Result<(), RequestError> {
-        self.ask(Request::Leave).await
+        self.ask(NodeRequest::Leave).await
     }
 
-    /// Takes over the address space of a peer. Returns the number of addresses; `None` without allocation.
+    /// Takes over the address space of a peer. Returns the number of addresses; `None` without
+    /// allocation.
     ///
     /// # Errors
     /// If the takeover is refused, or the disk fails.
     pub async fn remove_peer(
         &self,
         peer: &str,
-        removal: Removal,
+        removal: RemovalMode,
     ) -> Result<Option<u32>, RequestError> {
-        self.ask_with_retry(|| Request::RemovePeer {
+        self.ask_with_retry(|| NodeRequest::RemovePeer {
             peer: peer.to_owned(),
-            force: removal == Removal::Forced,
+            force: removal == RemovalMode::Forced,
         })
         .await
     }
@@ -358,7 +369,7 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn forget(&self, peers: &[String]) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::Forget(peers.to_vec()))
+        self.ask_with_retry(|| NodeRequest::Forget(peers.to_vec()))
             .await
     }
 
@@ -373,7 +384,7 @@ impl NodeHandle {
         name: &str,
         if_removed: IfRemoved,
     ) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::AddName {
+        self.ask_with_retry(|| NodeRequest::AddName {
             owner: owner.to_owned(),
             scope: scope.cloned(),
             addr,
@@ -387,8 +398,8 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the change cannot be saved.
-    pub async fn remove_names(&self, filter: Filter) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::RemoveNames(filter.clone()))
+    pub async fn remove_names(&self, filter: NameFilter) -> Result<(), RequestError> {
+        self.ask_with_retry(|| NodeRequest::RemoveNames(filter.clone()))
             .await
     }
 
@@ -396,8 +407,8 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the daemon is stopping.
-    pub async fn names(&self) -> Result<Vec<(Id, State)>, RequestError> {
-        self.ask(Request::Names).await
+    pub async fn names(&self) -> Result<Vec<(DnsEntryId, DnsEntryState)>, RequestError> {
+        self.ask(NodeRequest::Names).await
     }
 
     /// Saves a value together with the node's own; `None` removes the key.
@@ -409,7 +420,7 @@ impl NodeHandle {
         key: String,
         value: Option<serde_json::Value>,
     ) -> Result<(), RequestError> {
-        self.ask(Request::Save { key, value }).await
+        self.ask(NodeRequest::Save { key, value }).await
     }
 
     /// Waits until names, policies and other values are saved.
@@ -417,7 +428,7 @@ impl NodeHandle {
     /// # Errors
     /// If the disk fails.
     pub async fn flush(&self) -> Result<(), RequestError> {
-        self.ask(Request::Flush).await
+        self.ask(NodeRequest::Flush).await
     }
 
     /// Starts a change of the password.
@@ -425,7 +436,7 @@ impl NodeHandle {
     /// # Errors
     /// If the cluster uses no password, the new one is refused, or the disk fails.
     pub async fn change_password(&self, new: Password) -> Result<PasswordProgress, RequestError> {
-        self.ask(Request::ChangePassword(new)).await
+        self.ask(NodeRequest::ChangePassword(new)).await
     }
 
     /// Stops accepting the previous password.
@@ -436,7 +447,7 @@ impl NodeHandle {
         &self,
         FinishPassword { force }: FinishPassword,
     ) -> Result<PasswordFinished, RequestError> {
-        self.ask(Request::FinishPassword { force }).await
+        self.ask(NodeRequest::FinishPassword { force }).await
     }
 
     /// Begins the move from the password to host keys.
@@ -444,7 +455,7 @@ impl NodeHandle {
     /// # Errors
     /// If the cluster has no password, or has keys already.
     pub async fn init_cluster(&self, recovery: SecretKey) -> Result<(), RequestError> {
-        self.ask(Request::Trust(TrustRequest::Create(recovery)))
+        self.ask(NodeRequest::Trust(TrustRequest::Create(recovery)))
             .await
     }
 
@@ -456,7 +467,8 @@ impl NodeHandle {
         &self,
         LockCluster { force }: LockCluster,
     ) -> Result<Locked, RequestError> {
-        self.ask(Request::Trust(TrustRequest::Lock { force })).await
+        self.ask(NodeRequest::Trust(TrustRequest::Lock { force }))
+            .await
     }
 
     /// Accepts the token whose secret has this fingerprint.
@@ -464,7 +476,7 @@ impl NodeHandle {
     /// # Errors
     /// If this host is not an admin of a locked cluster, or has too many tokens.
     pub async fn invite(&self, id: Fingerprint, terms: &Invitation) -> Result<(), RequestError> {
-        self.ask(Request::Trust(TrustRequest::Invite {
+        self.ask(NodeRequest::Trust(TrustRequest::Invite {
             id,
             uses: terms.uses,
             seconds: terms.seconds,
@@ -481,7 +493,8 @@ impl NodeHandle {
     /// # Errors
     /// If this host is not an admin, the name does not identify a member, or a value is invalid.
     pub async fn change_grants(&self, change: ChangeGrants) -> Result<HostGrants, RequestError> {
-        self.ask(Request::Trust(TrustRequest::Grant(change))).await
+        self.ask(NodeRequest::Trust(TrustRequest::Grant(change)))
+            .await
     }
 
     /// Returns the valid invitations of this host.
@@ -489,7 +502,8 @@ impl NodeHandle {
     /// # Errors
     /// If this host is not a member of a cluster with host keys.
     pub async fn invitations(&self) -> Result<InvitationList, RequestError> {
-        self.ask(Request::Trust(TrustRequest::Invitations)).await
+        self.ask(NodeRequest::Trust(TrustRequest::Invitations))
+            .await
     }
 
     /// Withdraws the invitation whose ID begins like this.
@@ -497,7 +511,8 @@ impl NodeHandle {
     /// # Errors
     /// If this host has issued no such invitation.
     pub async fn withdraw_invitation(&self, id: String) -> Result<(), RequestError> {
-        self.ask(Request::Trust(TrustRequest::Withdraw(id))).await
+        self.ask(NodeRequest::Trust(TrustRequest::Withdraw(id)))
+            .await
     }
 
     /// Revokes a host. The recovery key signs if it is given.
@@ -509,16 +524,17 @@ impl NodeHandle {
         host: String,
         recovery: Option<SecretKey>,
     ) -> Result<Revoked, RequestError> {
-        self.ask(Request::Trust(TrustRequest::Revoke { host, recovery }))
+        self.ask(NodeRequest::Trust(TrustRequest::Revoke { host, recovery }))
             .await
     }
 
-    /// Asks the other members to confirm the revocation of a key, and returns the nicknames of those that have not yet.
+    /// Asks the other members to confirm the revocation of a key, and returns the nicknames of
+    /// those that have not yet.
     ///
     /// # Errors
     /// If the key is not revoked.
     pub async fn unconfirmed(&self, key: PublicKey) -> Result<Vec<String>, RequestError> {
-        let unconfirmed: Option<Vec<String>> = self.ask(Request::Confirmations(key)).await?;
+        let unconfirmed: Option<Vec<String>> = self.ask(NodeRequest::Confirmations(key)).await?;
         unconfirmed
             .ok_or_else(|| RequestError::bad("the revocation has become void: see 'weave hosts'"))
     }
@@ -531,7 +547,8 @@ impl NodeHandle {
         &self,
         record: String,
     ) -> Result<AppliedRevocation, RequestError> {
-        self.ask(Request::Trust(TrustRequest::Apply(record))).await
+        self.ask(NodeRequest::Trust(TrustRequest::Apply(record)))
+            .await
     }
 
     /// Makes this host an admin.
@@ -539,7 +556,7 @@ impl NodeHandle {
     /// # Errors
     /// If the key is not the cluster's recovery key.
     pub async fn recover(&self, recovery: SecretKey) -> Result<Recovered, RequestError> {
-        self.ask(Request::Trust(TrustRequest::Recover(recovery)))
+        self.ask(NodeRequest::Trust(TrustRequest::Recover(recovery)))
             .await
     }
 
@@ -551,7 +568,7 @@ impl NodeHandle {
         &self,
         documents: Vec<Document>,
     ) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::Apply(documents)))
+        self.ask(NodeRequest::Policy(PolicyRequest::Apply(documents)))
             .await
     }
 
@@ -560,7 +577,8 @@ impl NodeHandle {
     /// # Errors
     /// If this host may not change policies.
     pub async fn delete_policies(&self, ids: Vec<DocumentId>) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::Delete(ids))).await
+        self.ask(NodeRequest::Policy(PolicyRequest::Delete(ids)))
+            .await
     }
 
     /// Labels a port, and waits until its rules are enforced. Returns warnings.
@@ -572,25 +590,27 @@ impl NodeHandle {
         ifindex: u32,
         labels: Labelling,
     ) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::Admit(ifindex, labels)))
+        self.ask(NodeRequest::Policy(PolicyRequest::Admit(ifindex, labels)))
             .await
     }
 
-    /// Waits until this host enforces the rules of the container behind a port on its secondary ports. Returns warnings.
+    /// Waits until this host enforces the rules of the container behind a port on its secondary
+    /// ports. Returns warnings.
     ///
     /// # Errors
     /// If they cannot be enforced, or the daemon is stopping.
     pub async fn admit_secondary_ports(&self, ifindex: u32) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::AdmitSecondary(ifindex)))
+        self.ask(NodeRequest::Policy(PolicyRequest::AdmitSecondary(ifindex)))
             .await
     }
 
-    /// Withdraws the labels of this host's containers, because it leaves the cluster. Returns warnings.
+    /// Withdraws the labels of this host's containers, because it leaves the cluster. Returns
+    /// warnings.
     ///
     /// # Errors
     /// If the daemon is stopping.
     pub async fn withdraw_labels(&self) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::Leave)).await
+        self.ask(NodeRequest::Policy(PolicyRequest::Leave)).await
     }
 
     /// Waits until the current policies are enforced. Returns warnings.
@@ -598,7 +618,7 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn policies_enforced(&self) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::Enforced)).await
+        self.ask(NodeRequest::Policy(PolicyRequest::Enforced)).await
     }
 
     /// Enforces policies after a change of the bridge's addresses. Returns warnings.
@@ -606,15 +626,17 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn enforce_again(&self) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::EnforceAgain)).await
+        self.ask(NodeRequest::Policy(PolicyRequest::EnforceAgain))
+            .await
     }
 
-    /// Waits until no other host gives these addresses the rights of a container, so that the bridge may have them.
+    /// Waits until no other host gives these addresses the rights of a container, so that the
+    /// bridge may have them.
     ///
     /// # Errors
     /// If a host does not confirm that, or the daemon is stopping.
     pub async fn take_for_host(&self, addresses: Vec<IpAddr>) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::TakeForHost(addresses)))
+        self.ask(NodeRequest::Policy(PolicyRequest::TakeForHost(addresses)))
             .await
     }
 
@@ -623,7 +645,7 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn policy_view(&self) -> Result<Box<PolicyView>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::View)).await
+        self.ask(NodeRequest::Policy(PolicyRequest::View)).await
     }
 
     /// Replaces the peers of a Kubernetes cluster. Returns what this node has to publish.
@@ -634,7 +656,7 @@ impl NodeHandle {
         &self,
         list: weave_node::NodeList,
     ) -> Result<weave_node::NodeIdentity, RequestError> {
-        self.ask(Request::SetNodes(list)).await
+        self.ask(NodeRequest::SetNodes(list)).await
     }
 
     /// Returns whether Kubernetes has listed its objects since the start.
@@ -642,7 +664,8 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn has_synced_policies(&self) -> Result<bool, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::HasSynced)).await
+        self.ask(NodeRequest::Policy(PolicyRequest::HasSynced))
+            .await
     }
 
     /// Returns the container behind a port, if it is known.
@@ -650,7 +673,7 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn port_labels(&self, ifindex: u32) -> Result<Option<Endpoint>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::Labels(ifindex)))
+        self.ask(NodeRequest::Policy(PolicyRequest::Labels(ifindex)))
             .await
     }
 
@@ -659,7 +682,7 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn is_used_remotely(&self, address: IpAddr) -> Result<bool, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::IsUsedRemotely(address)))
+        self.ask(NodeRequest::Policy(PolicyRequest::IsUsedRemotely(address)))
             .await
     }
 }

@@ -19,9 +19,9 @@ pub(crate) const MAPS: [&str; 5] = [AGGREGATES, QUOTAS, FLAGS, EVENTS, "AGGR_FLO
 /// Time after which an unused entry is removed: normally, and if half of its quota is taken.
 const IDLE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(3));
 
-/// The programs' counts since the last [`Aggregates::read`].
+/// The programs' counts since the last [`AggregateMaps::read`].
 #[derive(Debug, Default)]
-pub struct Reading {
+pub struct AggregateReading {
     /// Increase of each changed entry since the previous reading.
     pub counted: Vec<(AggregateKey, AggregateCounts)>,
     /// Number of connections for which there was no room, with the interface index of their port.
@@ -29,7 +29,7 @@ pub struct Reading {
 }
 
 /// Open maps.
-pub struct Aggregates {
+pub struct AggregateMaps {
     aggregates: HashMap<MapData, AggregateKey, AggregateCounts>,
     quotas: HashMap<MapData, u32, AggregateQuota>,
     flags: Array<MapData, u32>,
@@ -38,7 +38,7 @@ pub struct Aggregates {
     known: BTreeMap<AggregateKey, (AggregateCounts, Instant)>,
 }
 
-impl Aggregates {
+impl AggregateMaps {
     /// Opens the pinned maps.
     ///
     /// # Errors
@@ -53,7 +53,8 @@ impl Aggregates {
         })
     }
 
-    /// Returns a descriptor that becomes readable when there is a new connection since the last reading.
+    /// Returns a descriptor that becomes readable when there is a new connection since the last
+    /// reading.
     ///
     /// # Errors
     /// If the descriptor cannot be duplicated.
@@ -67,17 +68,18 @@ impl Aggregates {
         self.known.is_empty()
     }
 
-    /// Reads all entries, removes unused ones, and turns the counting of bytes on or off according to `is_watched`.
+    /// Reads all entries, removes unused ones, and turns the counting of bytes on or off according
+    /// to `is_watched`.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
-    pub fn read(&mut self, is_watched: bool) -> anyhow::Result<Reading> {
+    pub fn read(&mut self, is_watched: bool) -> anyhow::Result<AggregateReading> {
         while self.events.next().is_some() {}
         self.flags.set(WATCHED, u32::from(is_watched), 0)?;
         self.flags.set(ARMED, 1, 0)?;
 
         let now = Instant::now();
-        let mut reading = Reading::default();
+        let mut reading = AggregateReading::default();
         let mut used = BTreeMap::<u32, u64>::new();
         let quotas: BTreeMap<u32, AggregateQuota> = self.quotas.iter().flatten().collect();
         let mut earlier = std::mem::take(&mut self.known);

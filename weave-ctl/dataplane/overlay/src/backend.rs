@@ -1,5 +1,6 @@
-//! Interface of the fast path's two back ends: BPF programs ([`crate::fastdp`]) and Open vSwitch ([`crate::ovs`]). Both
-//! forward according to the tables of [`crate::forwarding`], and look the same to other hosts.
+//! Interface of the fast path's two back ends: BPF programs ([`crate::fastdp`]) and Open vSwitch
+//! ([`crate::ovs`]). Both forward according to the tables of [`crate::forwarding`], and look the
+//! same to other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use anyhow::Result;
 use weave_common::{NeighbourTraffic, NextHop};
 use weave_linux::Mac;
 
-use crate::forwarding::Tables;
+use crate::forwarding::ForwardingTables;
 
 /// MAC address that the fast path has learnt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,8 +22,8 @@ pub struct LearntMac {
     pub age: Duration,
 }
 
-/// Part of the kernel that exchanges VXLAN with other hosts. Its state outlives the daemon. Methods fail if the kernel
-/// refuses.
+/// Part of the kernel that exchanges VXLAN with other hosts. Its state outlives the daemon. Methods
+/// fail if the kernel refuses.
 pub trait Backend: Send + Sync {
     /// Adds the VXLAN device for a UDP port, or replaces it. The first device is the main one.
     ///
@@ -48,7 +49,8 @@ pub trait Backend: Send + Sync {
     /// Sets the MAC addresses of this host's containers, which no other peer may claim.
     fn set_container_macs(&mut self, macs: &BTreeSet<Mac>);
 
-    /// Returns the next hops that an earlier daemon has left and that still carry traffic, by short ID.
+    /// Returns the next hops that an earlier daemon has left and that still carry traffic, by short
+    /// ID.
     ///
     /// # Errors
     /// If the backend keeps them in a BPF map that cannot be read.
@@ -58,7 +60,7 @@ pub trait Backend: Send + Sync {
     ///
     /// # Errors
     /// If the BPF maps or the Open vSwitch flows cannot be updated.
-    fn apply(&mut self, tables: &Tables) -> Result<()>;
+    fn apply(&mut self, tables: &ForwardingTables) -> Result<()>;
 
     /// Ends the exchange of frames with other hosts.
     ///

@@ -1,8 +1,8 @@
-//! One table of forwarding decisions, for all four places that make them: the BPF program of a port, its shortcut, the
-//! rules for Open vSwitch (run by `ovs/tests.rs`), and sleeve.
+//! One table of forwarding decisions, for all four places that make them: the BPF program of a
+//! port, its shortcut, the rules for Open vSwitch (run by `ovs/tests.rs`), and sleeve.
 //!
-//! This host is peer 1. Peers 2 and 3 are its neighbours, peer 4 is behind 3, and no route leads to peer 5. Broadcasts
-//! of peer 2 go on to 3.
+//! This host is peer 1. Peers 2 and 3 are its neighbours, peer 4 is behind 3, and no route leads to
+//! peer 5. Broadcasts of peer 2 go on to 3.
 #![allow(clippy::unwrap_used)]
 
 use std::net::UdpSocket;
@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
-use weave_common::{Config, FloodHops, MacEntry, MacKey, NextHop, Sender, ipv4_mapped};
+use weave_common::{Config, FloodHops, MacEntry, MacKey, NextHop, VxlanSender, ipv4_mapped};
 use weave_linux::Mac;
 use weave_paths::SessionId;
 use weave_testkit::{in_new_netns, run};
 use weave_types::name::PeerName;
 use weave_types::sources::Sources;
 
-use self::Fate::{Dropped, Flooded, Local, Sent};
-use self::Origin::{Container, Neighbour};
+use self::FrameFate::{Dropped, Flooded, Local, Sent};
+use self::FrameOrigin::{Container, Neighbour};
 use crate::fastdp::attach::Hook;
 use crate::fastdp::datapath;
 use crate::fastdp::loader;
-use crate::fastdp::maps::Maps;
-use crate::forwarding::Tables;
+use crate::fastdp::maps::FastPathMaps;
+use crate::forwarding::ForwardingTables;
 use crate::sleeve::{self, engine, engine_tests::packet_socket, packet};
 
 /// Short ID of this host.
@@ -41,7 +41,7 @@ const ROUTES: [(u8, u8); 3] = [(2, 2), (3, 3), (4, 3)];
 
 /// Place from which a frame comes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Origin {
+pub(crate) enum FrameOrigin {
     Container,
     /// Neighbour that sends the frame, source peer and destination peer.
     Neighbour(u8, u8, u8),
@@ -49,7 +49,7 @@ pub(crate) enum Origin {
 
 /// Forwarding decision for a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum FrameFate {
     /// The frame goes to a container of this host only.
     Local,
     /// Neighbour that gets the frame, source peer and destination peer.
@@ -64,7 +64,7 @@ const fn remote(number: u8) -> Mac {
 
 /// Cases in the order in which they run: what one teaches about an address, later ones use.
 #[rustfmt::skip]
-const CASES: &[(&str, Origin, [Mac; 2], Fate)] = &[
+const CASES: &[(&str, FrameOrigin, [Mac; 2], FrameFate)] = &[
     ("broadcast",                      Container,          [A, ALL],         Flooded),
     ("multicast",                      Container,          [A, GROUP],       Flooded),
     ("unknown destination",            Container,          [A, remote(2)],   Flooded),
@@ -95,8 +95,9 @@ const CASES: &[(&str, Origin, [Mac; 2], Fate)] = &[
     ("to the sender of the broadcast", Container,          [A, remote(6)],   Sent(2, 1, 2)),
 ];
 
-/// Runs all cases against `decide`, which gets source and destination address. Each runs twice, because of caches.
-pub(crate) fn check(mut decide: impl FnMut(Origin, [Mac; 2]) -> Fate) {
+/// Runs all cases against `decide`, which gets source and destination address. Each runs twice,
+/// because of caches.
+pub(crate) fn check(mut decide: impl FnMut(FrameOrigin, [Mac; 2]) -> FrameFate) {
     for (what, origin, macs, fate) in CASES {
         assert_eq!(
             [decide(*origin, *macs), decide(*origin, *macs)],
@@ -112,8 +113,8 @@ pub(crate) fn address(peer: u8) -> [u8; 4] {
 }
 
 /// Returns the tables of the fast path.
-pub(crate) fn tables() -> Tables {
-    let mut tables = Tables::default();
+pub(crate) fn tables() -> ForwardingTables {
+    let mut tables = ForwardingTables::default();
 
     for (peer, via) in ROUTES {
         let hop = NextHop {
@@ -130,7 +131,7 @@ pub(crate) fn tables() -> Tables {
         tables.peers.insert(peer.into(), hop);
         tables.senders.insert(
             hop.remote_ip,
-            Sender {
+            VxlanSender {
                 ifindex: 1,
                 short_id: hop.via,
                 mark: 0,
@@ -152,7 +153,8 @@ pub(crate) fn tables() -> Tables {
     tables
 }
 
-/// Returns a frame with IPv4, which the shortcut handles, or with IPv6 and no payload, which it leaves alone.
+/// Returns a frame with IPv4, which the shortcut handles, or with IPv6 and no payload, which it
+/// leaves alone.
 fn frame([src, dst]: [Mac; 2], is_ipv4: bool) -> Vec<u8> {
     let header: &[u8] = if is_ipv4 {
         &[
@@ -166,7 +168,8 @@ fn frame([src, dst]: [Mac; 2], is_ipv4: bool) -> Vec<u8> {
     frame
 }
 
-/// Runs the cases against the BPF programs. `with_shortcut`: frames of containers are such that the shortcut takes.
+/// Runs the cases against the BPF programs. `with_shortcut`: frames of containers are such that the
+/// shortcut takes.
 fn check_bpf(with_shortcut: bool) {
     const NEXT: u32 = u32::MAX;
     const OUTER: usize = 50;
@@ -177,7 +180,7 @@ fn check_bpf(with_shortcut: bool) {
     );
     let dir = std::path::Path::new(&dir);
     let loaded = loader::load(dir, loader::HostNat::Off, 1024);
-    let maps = Maps::open(dir);
+    let maps = FastPathMaps::open(dir);
     // The open maps stay, and a failure below leaves no pins.
     std::fs::remove_dir_all(dir).unwrap();
     let mut ebpf = loaded.unwrap().ebpf;
@@ -311,7 +314,7 @@ fn name(peer: u8) -> PeerName {
 }
 
 /// Starts sleeve for a host without BPF, in the network namespace of this thread.
-fn start_sleeve() -> engine::Engine {
+fn start_sleeve() -> engine::SleeveEngine {
     std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").ok();
     run("ip", "link set lo up");
 
@@ -327,7 +330,7 @@ fn start_sleeve() -> engine::Engine {
         source,
         workers: 1,
     };
-    let engine = engine::Engine::start(config, Arc::new(|_, _| {})).unwrap();
+    let engine = engine::SleeveEngine::start(config, Arc::new(|_, _| {})).unwrap();
     run("ip", "link set sleeve up");
 
     for peer in [2, 3] {
@@ -339,7 +342,7 @@ fn start_sleeve() -> engine::Engine {
             strict_source: true,
             ecn: true,
         };
-        let limits = sleeve::Limits {
+        let limits = sleeve::SleeveLimits {
             mtu: 1400,
             max_payload: 1472,
             fragmentation: true,
@@ -349,7 +352,7 @@ fn start_sleeve() -> engine::Engine {
         engine.add(
             connection,
             sleeve::PathState {
-                transport: sleeve::Transport::Udp,
+                transport: sleeve::SleeveTransport::Udp,
                 local,
                 remote,
                 limits,
@@ -363,7 +366,7 @@ fn start_sleeve() -> engine::Engine {
         from: from.map(name),
         hops: to.iter().map(|via| (name(*via), hop(*via))).collect(),
     };
-    engine.set_tables(sleeve::Tables {
+    engine.set_tables(sleeve::SleeveTables {
         mtu: 1400,
         known: (1..=5).map(name).collect(),
         unicast: ROUTES.map(|(peer, via)| (name(peer), hop(via))).into(),
@@ -372,7 +375,7 @@ fn start_sleeve() -> engine::Engine {
             (name(2), tree(Some(2), &[3])),
         ]
         .into(),
-        ..sleeve::Tables::default()
+        ..sleeve::SleeveTables::default()
     });
     engine.set_container_macs(CONTAINERS.into());
 
@@ -401,7 +404,8 @@ fn sleeve_decides_by_the_table() {
                 }
             };
 
-            // Markers follow the frame one by one. The thread drops the last of them after the frame's batch.
+            // Markers follow the frame one by one. The thread drops the last of them after the
+            // frame's batch.
             let mut bytes = frame(macs, true);
             let mut marker = frame([A, sleeve::SPANNING_TREE], true);
             if let Neighbour(via, src, dst) = origin {

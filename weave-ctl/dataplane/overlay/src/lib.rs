@@ -1,5 +1,5 @@
-//! Transport of Ethernet frames between peers: the fast path (VXLAN in BPF or Open vSwitch) and sleeve (UDP in
-//! userspace). [`weave_paths`] chooses between the two.
+//! Transport of Ethernet frames between peers: the fast path (VXLAN in BPF or Open vSwitch) and
+//! sleeve (UDP in userspace). [`weave_paths`] chooses between the two.
 #![cfg_attr(not(test), deny(unsafe_code))]
 
 pub mod aggregates;

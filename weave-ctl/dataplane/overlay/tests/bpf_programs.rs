@@ -1,20 +1,20 @@
-//! Tests of the BPF programs with BPF_PROG_TEST_RUN: each test passes packets to a program, and checks the
-//! verdict and the resulting packet. The programs of the VXLAN device need a real device: see the end-to-end
-//! tests.
+//! Tests of the BPF programs with BPF_PROG_TEST_RUN: each test passes packets to a program, and
+//! checks the verdict and the resulting packet. The programs of the VXLAN device need a real
+//! device: see the end-to-end tests.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::path::PathBuf;
 
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
 use weave_common::{
-    Config, Counters, Heartbeat, MacEntry, MacKey, NeighbourTraffic, NextHop, Sender, SleevePrefix,
-    ipv4_mapped,
+    Config, Counters, Heartbeat, MacEntry, MacKey, NeighbourTraffic, NextHop, SleevePrefix,
+    VxlanSender, ipv4_mapped,
 };
 use weave_overlay::fastdp::datapath::{self, Datapath};
 use weave_overlay::fastdp::loader;
-use weave_overlay::fastdp::maps::{self, Maps};
+use weave_overlay::fastdp::maps::{self, FastPathMaps};
 use weave_overlay::fastdp::xdp::XdpPolicy;
-use weave_overlay::forwarding::Tables;
+use weave_overlay::forwarding::ForwardingTables;
 use weave_types::sources::Sources;
 
 #[path = "bpf_programs/allowed.rs"]
@@ -61,8 +61,8 @@ const OWN_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 1];
 const PORT: u16 = 6784;
 /// Index of the loopback device, on which BPF_PROG_TEST_RUN places packets.
 const LO: u32 = 1;
-/// Interface index used for a local container. BPF_PROG_TEST_RUN does not carry out redirections, so the interface need
-/// not exist.
+/// Interface index used for a local container. BPF_PROG_TEST_RUN does not carry out redirections,
+/// so the interface need not exist.
 const VETH: u32 = 40;
 /// Interface index used for the TAP of sleeve.
 const TAP: u32 = 41;
@@ -94,8 +94,8 @@ macro_rules! run {
 }
 
 struct Fixture {
-    loaded: loader::Loaded,
-    maps: Maps,
+    loaded: loader::LoadedObject,
+    maps: FastPathMaps,
     dir: PinDir,
 }
 
@@ -116,7 +116,7 @@ impl Fixture {
         )));
         let loaded = loader::load(&dir.0, loader::HostNat::Off, 1024)
             .unwrap_or_else(|error| panic!("{error}"));
-        let mut maps = Maps::open(&dir.0).unwrap();
+        let mut maps = FastPathMaps::open(&dir.0).unwrap();
 
         let mut config = Config {
             flags: Config::ENABLED | Config::XDP_RELAY,
@@ -146,7 +146,7 @@ impl Fixture {
         maps.sync_peers(&[(THEIR_ID, hop(THEIR_IP)), (OTHER_ID, hop(OTHER_IP))].into())
             .unwrap();
 
-        let sender = |short_id| Sender {
+        let sender = |short_id| VxlanSender {
             ifindex: 1,
             short_id,
             mark: 0,
@@ -202,7 +202,8 @@ impl Fixture {
         run!(program, packet)
     }
 
-    /// Runs a program as [`Fixture::tc`] does. Returns the verdict and the resulting `skb->priority`.
+    /// Runs a program as [`Fixture::tc`] does. Returns the verdict and the resulting
+    /// `skb->priority`.
     fn priority(&mut self, name: &str, packet: &[u8]) -> (u32, u32) {
         let program: &mut SchedClassifier = self
             .loaded
@@ -247,7 +248,8 @@ impl Fixture {
         program.test_run(run).unwrap().return_value
     }
 
-    /// Configures `peer` to be reached on sleeve through neighbour `via`, with interface `tap` as the TAP.
+    /// Configures `peer` to be reached on sleeve through neighbour `via`, with interface `tap` as
+    /// the TAP.
     fn on_sleeve(&mut self, peer: u32, via: u32, tap: u32) {
         let mut peers = self.maps.peers().unwrap();
         let hop = NextHop {
@@ -355,7 +357,8 @@ fn heartbeat(uid: u64, len: usize) -> Vec<u8> {
     frame
 }
 
-/// Returns whether BPF can remove an IPv4 header from an IPv6 packet, and the reverse. If not, the VXLAN device does that.
+/// Returns whether BPF can remove an IPv4 header from an IPv6 packet, and the reverse. If not, the
+/// VXLAN device does that.
 fn can_decapsulate_other_version() -> bool {
     aya::util::KernelVersion::current().unwrap() >= aya::util::KernelVersion::new(6, 3, 0)
 }

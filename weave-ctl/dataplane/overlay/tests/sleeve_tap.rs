@@ -1,5 +1,5 @@
-//! Tests of the BPF programs at the TAP of sleeve, with a real bridge, VXLAN device and container. The test
-//! reads and writes the TAP in place of the worker threads. Needs root.
+//! Tests of the BPF programs at the TAP of sleeve, with a real bridge, VXLAN device and container.
+//! The test reads and writes the TAP in place of the worker threads. Needs root.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
 use weave_common::{
-    FLOOD_SLEEVE, FloodHops, LEAF_TAG, MacEntry, NextHop, Sender, SleevePrefix, ipv4_mapped,
+    FLOOD_SLEEVE, FloodHops, LEAF_TAG, MacEntry, NextHop, SleevePrefix, VxlanSender, ipv4_mapped,
 };
 use weave_linux::bridge::{
     BridgeConfig, PortFlags, VxlanRole, add_overlay_port, ensure, ensure_vxlan,
@@ -25,7 +25,7 @@ use weave_linux::{Mac, Netlink, Netns};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::fastdp::{datapath::Datapath, xdp};
-use weave_overlay::forwarding::Tables;
+use weave_overlay::forwarding::ForwardingTables;
 
 const TAP: &str = "vethwe-sleeve";
 const PORT: &str = "vethwepl1";
@@ -44,7 +44,7 @@ const MAC_A: Mac = [2, 0, 0, 0, 0, 0xa];
 const MAC_B: Mac = [2, 0, 0, 0, 0, 0xb];
 
 /// Host with one container.
-struct Host {
+struct TapHost {
     container: Netns,
     tap: Arc<File>,
     datapath: Datapath,
@@ -77,8 +77,8 @@ fn ip(args: &str) {
     assert!(status.success(), "ip {args}");
 }
 
-/// Opens a TAP as the worker threads do: with offloads, and with `struct virtio_net_hdr` in front of each
-/// frame.
+/// Opens a TAP as the worker threads do: with offloads, and with `struct virtio_net_hdr` in front
+/// of each frame.
 fn open_tap() -> File {
     let tap = File::options()
         .read(true)
@@ -94,7 +94,8 @@ fn open_tap() -> File {
     request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as i16;
     let offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
 
-    // SAFETY: the first request takes a pointer to `ifreq`, valid for the call, the second a number.
+    // SAFETY: the first request takes a pointer to `ifreq`, valid for the call, the second a
+    // number.
     let results = unsafe {
         [
             libc::ioctl(tap.as_raw_fd(), libc::TUNSETIFF, &request),
@@ -106,8 +107,8 @@ fn open_tap() -> File {
 }
 
 /// Returns the tables of the host with short ID `own`, which reaches `peers` through sleeve.
-fn sleeve_tables(own: u16, peers: &[u16]) -> Tables {
-    let mut tables = Tables::default();
+fn sleeve_tables(own: u16, peers: &[u16]) -> ForwardingTables {
+    let mut tables = ForwardingTables::default();
     let mut flood = FloodHops {
         count: 1,
         ..FloodHops::default()
@@ -128,7 +129,7 @@ fn sleeve_tables(own: u16, peers: &[u16]) -> Tables {
     }
 
     for (address, short_id) in [([127, 0, 0, 1], NEIGHBOUR.into()), ([127, 0, 0, 2], 0xeee)] {
-        let sender = Sender {
+        let sender = VxlanSender {
             ifindex: 1,
             short_id,
             mark: 0,
@@ -139,9 +140,9 @@ fn sleeve_tables(own: u16, peers: &[u16]) -> Tables {
     tables
 }
 
-/// Creates the host with short ID `own`, whose container has the address `mac`. `peers` are reached through
-/// sleeve, as are broadcasts of this host and of these peers.
-async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
+/// Creates the host with short ID `own`, whose container has the address `mac`. `peers` are reached
+/// through sleeve, as are broadcasts of this host and of these peers.
+async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> TapHost {
     let ns = new_netns();
     let container = new_netns();
     let dir = PathBuf::from(format!(
@@ -225,7 +226,7 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
     .await
     .unwrap();
 
-    Host {
+    TapHost {
         container,
         tap: Arc::new(tap),
         datapath,
@@ -261,7 +262,7 @@ const GSO_SIZE: usize = 4;
 const CSUM_START: usize = 6;
 const CSUM_OFFSET: usize = 8;
 
-impl Host {
+impl TapHost {
     /// Reads the next frame with its prefix, without the `virtio_net_hdr`.
     fn read(&self) -> Vec<u8> {
         let mut buffer = vec![0; 1 << 17];
@@ -270,7 +271,8 @@ impl Host {
         buffer[VNET_HEADER_LEN..len].to_vec()
     }
 
-    /// Sends a frame in VXLAN from a neighbour's address. The VNI names destination and source peer.
+    /// Sends a frame in VXLAN from a neighbour's address. The VNI names destination and source
+    /// peer.
     async fn vxlan(&self, from: &'static str, (dst, src): (u16, u16), ttl: u32, frame: &[u8]) {
         let vni = (u32::from(dst) << 12 | u32::from(src)) << 8;
         let packet = [&[8, 0, 0, 0][..], &vni.to_be_bytes(), frame].concat();
@@ -324,8 +326,8 @@ impl Host {
     }
 }
 
-/// Returns the next frame that the container receives. The VLAN tag, which the kernel stores separately, is
-/// inserted again.
+/// Returns the next frame that the container receives. The VLAN tag, which the kernel stores
+/// separately, is inserted again.
 fn receive(socket: &File) -> Vec<u8> {
     assert!(readable(socket, TIMEOUT), "no frame for the container");
     let mut buffer = vec![0; 4096];
@@ -335,8 +337,8 @@ fn receive(socket: &File) -> Vec<u8> {
         iov_len: buffer.len(),
     };
 
-    // SAFETY: `message` points to buffers that outlive the call. The kernel writes control data in the layout
-    // that the macros expect.
+    // SAFETY: `message` points to buffers that outlive the call. The kernel writes control data in
+    // the layout that the macros expect.
     let tag = unsafe {
         let mut message: libc::msghdr = std::mem::zeroed();
         message.msg_iov = &raw mut part;
@@ -451,8 +453,8 @@ async fn frames_pass_the_tap_unchanged() {
     assert_eq!((counters.flood_sleeve, counters.relay_sleeve), (2, 1));
 }
 
-/// While peers disagree about the topology, broadcasts must not circulate: a broadcast is relayed only if
-/// received from the neighbour in the tree of its origin, and only until its TTL expires.
+/// While peers disagree about the topology, broadcasts must not circulate: a broadcast is relayed
+/// only if received from the neighbour in the tree of its origin, and only until its TTL expires.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn broadcasts_from_an_unexpected_neighbour_are_not_relayed() {
@@ -521,7 +523,7 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
     let b = host("tcp", B, MAC_B, &[A]).await;
 
     let stopped = Arc::new(AtomicBool::new(false));
-    let pump = |from: &Host, to: &Host| {
+    let pump = |from: &TapHost, to: &TapHost| {
         let from = from.tap.clone();
         let to = to.tap.clone();
         let stopped = stopped.clone();
@@ -575,7 +577,7 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
     let [there, _] = pumps.map(|pump| pump.join().unwrap());
     assert!(there > 10, "{there} GSO packets");
 
-    let peer = |host: &Host, mac| host.mac(mac).map(|entry| (entry.flags, entry.peer));
+    let peer = |host: &TapHost, mac| host.mac(mac).map(|entry| (entry.flags, entry.peer));
     assert_eq!(peer(&a, MAC_B), Some((0, B)));
     assert_eq!(peer(&b, MAC_A), Some((0, A)));
     assert!(
@@ -584,8 +586,8 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
     );
 }
 
-/// Connects to an address. Tries again if the first ARP request was sent before the port of the other end was
-/// ready.
+/// Connects to an address. Tries again if the first ARP request was sent before the port of the
+/// other end was ready.
 fn connect(to: &str) -> TcpStream {
     let start = Instant::now();
     loop {

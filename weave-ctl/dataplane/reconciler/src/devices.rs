@@ -8,11 +8,12 @@ use weave_linux::openvswitch::devices::DATAPATH;
 use weave_linux::{NetError, Netlink, bridge_check, pair, ps};
 use weave_types::Now;
 
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::overlays::Overlays;
 use crate::{Config, Repairs};
 
-/// Interval at which the bridge's kernel settings are written again. The kernel does not report changes of them.
+/// Interval at which the bridge's kernel settings are written again. The kernel does not report
+/// changes of them.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns how the bridge has to be, with this MTU in bytes.
@@ -38,7 +39,7 @@ pub(crate) fn set_guest_mtu(nl: &Netlink, bridge: &str, bytes: u32) {
 
 /// State of the bridge.
 #[derive(Default)]
-pub(crate) struct Devices {
+pub(crate) struct BridgeState {
     /// Interface index of the bridge, once known.
     bridge: Option<u32>,
     /// Overlay MTU, in bytes.
@@ -48,7 +49,7 @@ pub(crate) struct Devices {
     settings_due: Now,
 }
 
-impl Devices {
+impl BridgeState {
     pub(crate) fn new(mtu: u32) -> Self {
         Self {
             mtu,
@@ -64,7 +65,7 @@ impl Devices {
     /// Returns whether an interface is the bridge or an overlay's port.
     pub(crate) fn is_ours(
         &self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &Overlays,
         index: u32,
         name: &str,
@@ -78,7 +79,7 @@ impl Devices {
     /// Restores the bridge and its settings.
     pub(crate) async fn repair_bridge(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         now: Now,
         repairs: &mut Repairs,
     ) -> Result<Link, NetError> {
@@ -90,7 +91,8 @@ impl Devices {
             && let Some(index) = self.bridge
             && let Some(renamed) = nl.link_by_index(index).await?
         {
-            // Another program has renamed the bridge. Rename it back, because a new bridge would duplicate its addresses.
+            // Another program has renamed the bridge. Rename it back, because a new bridge would
+            // duplicate its addresses.
             bridge::rename(nl, &renamed, &config.name).await?;
             found = nl.find_link(&config.name).await?;
         }
@@ -113,7 +115,7 @@ impl Devices {
     /// Chooses the kind of interface that new containers get.
     pub(crate) async fn choose_pairs(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &Overlays,
         bridge: &Link,
     ) -> Result<(), NetError> {

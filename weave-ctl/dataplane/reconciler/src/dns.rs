@@ -1,29 +1,31 @@
-//! Addresses for WeaveDNS: its listen addresses, the networks of its clients, and the IPv6 addresses of containers.
+//! Addresses for WeaveDNS: its listen addresses, the networks of its clients, and the IPv6
+//! addresses of containers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use weave_dns_server::client_networks::{ClientSubnet, HostAddresses};
-use weave_dns_server::server::Handle;
+use weave_dns_server::server::DnsServerHandle;
 use weave_linux::link::{Link, container_bridges};
 use weave_linux::{NetError, Netlink, ps, underlay};
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_types::address::IpNetwork;
 
 use crate::Config;
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 
 /// Tells the server where containers can reach it, and which subnets they are in.
-pub(crate) async fn update_addresses(server: &Handle, config: &Config, nl: &Netlink) {
+pub(crate) async fn update_addresses(server: &DnsServerHandle, config: &Config, nl: &Netlink) {
     match host_addresses(config, nl).await {
         Ok(addresses) => server.set_addresses(addresses).await,
         Err(error) => tracing::warn!(%error, "cannot update the listen addresses of WeaveDNS"),
     }
 }
 
-/// Returns whether a device is the gateway of a named network, and the server doesn't answer queries from it yet.
-pub(crate) fn is_new_gateway(server: &Handle, link: &Link) -> bool {
+/// Returns whether a device is the gateway of a named network, and the server doesn't answer
+/// queries from it yet.
+pub(crate) fn is_new_gateway(server: &DnsServerHandle, link: &Link) -> bool {
     if !link.is_gateway {
         return false;
     }
@@ -83,15 +85,17 @@ async fn host_addresses(config: &Config, nl: &Netlink) -> Result<HostAddresses, 
     Ok(addresses)
 }
 
-/// Keeps the AAAA records of this host's names correct. Checks which IPv6 addresses the containers have after each change of the zone, and also periodically, because a container can remove its address unnoticed.
-pub(crate) async fn watch_ipv6_addresses(host: Arc<Shared>) {
+/// Keeps the AAAA records of this host's names correct. Checks which IPv6 addresses the containers
+/// have after each change of the zone, and also periodically, because a container can remove its
+/// address unnoticed.
+pub(crate) async fn watch_ipv6_addresses(host: Arc<SharedHost>) {
     const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
     const FURTHER_PAUSE: Duration = Duration::from_secs(4);
 
     let mut zone = host.node.zone_changes();
     loop {
         if let Ok(present) = ps::ipv6_addresses(&host.nl, &host.config.options.weave_bridge).await {
-            host.node.tell(Input::ContainerIpv6(present)).await;
+            host.node.tell(NodeInput::ContainerIpv6(present)).await;
         }
 
         tokio::time::sleep(SHORTEST_PAUSE).await;

@@ -1,7 +1,8 @@
-//! The part of the data path that the daemon's loop drives itself. Nothing here waits, so heartbeats go on whatever the
-//! other tasks wait for.
+//! The part of the data path that the daemon's loop drives itself. Nothing here waits, so
+//! heartbeats go on whatever the other tasks wait for.
 //!
-//! `PathDriver` sends and receives heartbeats and drives sleeve directly. Commands that need the kernel, and so may block, are queued for the worker task.
+//! `PathDriver` sends and receives heartbeats and drives sleeve directly. Commands that need the
+//! kernel, and so may block, are queued for the worker task.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -13,17 +14,17 @@ use aya::maps::{MapData, RingBuf};
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
 use weave_common::Heartbeat;
-use weave_mesh::core::Input as MeshInput;
+use weave_mesh::core::MeshInput;
 use weave_node::multicast::Filters;
 use weave_node::policy::PolicyOutput;
-use weave_node::{AddressUse, Input};
+use weave_node::{AddressUse, NodeInput};
 use weave_node_handle::NodeHandle;
 use weave_overlay::fastdp::maps;
-use weave_overlay::fastdp::sender::Sender;
+use weave_overlay::fastdp::sender::HeartbeatSender;
 use weave_overlay::traffic::bpf::BpfMeter;
-use weave_overlay::traffic::{Meter, Sampler, Wakeups};
+use weave_overlay::traffic::{TrafficMeter, TrafficSampler, Wakeups};
 use weave_paths::esp::TunnelEvent;
-use weave_paths::forwarding::Tables;
+use weave_paths::forwarding::ForwardingTables;
 use weave_paths::{
     KernelCommand, PathCommand, PathInput, SendError, SessionId, SleeveCommand, TrafficSource,
 };
@@ -34,10 +35,10 @@ use weave_types::allowed::AllowedAddresses;
 use weave_types::connection::ConnectionError;
 use weave_types::name::ShortId;
 
-use crate::handle::Shared;
-use crate::overlays::{Overlays, Sleeve};
+use crate::handle::SharedHost;
+use crate::overlays::{Overlays, SharedSleeve};
 use crate::streams::Streams;
-use crate::worker::Command;
+use crate::worker::WorkerCommand;
 
 /// Number of waiting commands at which peers may add no more.
 const MAX_BACKLOG: usize = 16_384;
@@ -45,12 +46,12 @@ const MAX_BACKLOG: usize = 16_384;
 const BATCH: usize = 256;
 
 /// Forwarding tables that the worker has not taken yet. Newer ones replace them.
-pub(crate) type NewTables = Arc<Mutex<Option<Tables>>>;
+pub(crate) type NewTables = Arc<Mutex<Option<ForwardingTables>>>;
 
 /// BPF ring buffer with heartbeats and traffic notifications, pollable like a socket.
-struct Ring(RingBuf<MapData>);
+struct EventRing(RingBuf<MapData>);
 
-impl Ring {
+impl EventRing {
     /// Takes up to [`BATCH`] events. A malformed one is `None`.
     fn take(&mut self) -> Vec<Option<Heartbeat>> {
         std::iter::from_fn(|| Some(Heartbeat::read(&self.0.next()?)))
@@ -59,7 +60,7 @@ impl Ring {
     }
 }
 
-impl AsRawFd for Ring {
+impl AsRawFd for EventRing {
     fn as_raw_fd(&self) -> RawFd {
         self.0.as_raw_fd()
     }
@@ -67,12 +68,12 @@ impl AsRawFd for Ring {
 
 /// Carries out the node's commands for the host, or passes them to the task that may wait for them.
 pub struct PathDriver {
-    host: Arc<Shared>,
-    sender: Sender,
+    host: Arc<SharedHost>,
+    sender: HeartbeatSender,
     /// Whether BPF programs forward frames, and not Open vSwitch.
     is_bpf: bool,
-    ring: Option<AsyncFd<Ring>>,
-    sleeve: Option<Sleeve>,
+    ring: Option<AsyncFd<EventRing>>,
+    sleeve: Option<SharedSleeve>,
     streams: Streams,
     tables: NewTables,
     /// Wakes the sampler of the fast path.
@@ -81,8 +82,8 @@ pub struct PathDriver {
 }
 
 /// Opens the ring buffer of the BPF programs, and registers it with the runtime.
-fn open_ring(host: &Shared) -> anyhow::Result<AsyncFd<Ring>> {
-    let ring = Ring(maps::open_events(&host.config.paths.bpf_dir)?);
+fn open_ring(host: &SharedHost) -> anyhow::Result<AsyncFd<EventRing>> {
+    let ring = EventRing(maps::open_events(&host.config.paths.bpf_dir)?);
     // SAFETY: the ring owns its descriptor and lives as long as the registration.
     unsafe { AsyncFd::register(ring) }
         .map_err(io::Error::from)
@@ -90,7 +91,10 @@ fn open_ring(host: &Shared) -> anyhow::Result<AsyncFd<Ring>> {
 }
 
 /// Returns the traffic counters of the fast path, if there is one.
-fn fast_path_meter(host: &Shared, overlays: &Overlays) -> anyhow::Result<Option<Box<dyn Meter>>> {
+fn fast_path_meter(
+    host: &SharedHost,
+    overlays: &Overlays,
+) -> anyhow::Result<Option<Box<dyn TrafficMeter>>> {
     let Some(backend) = overlays.backend() else {
         return Ok(None);
     };
@@ -102,15 +106,17 @@ fn fast_path_meter(host: &Shared, overlays: &Overlays) -> anyhow::Result<Option<
     Ok(Some(Box::new(meter)))
 }
 
-async fn report_traffic(mut sampler: Sampler, node: NodeHandle) {
+async fn report_traffic(mut sampler: TrafficSampler, node: NodeHandle) {
     loop {
         let samples = sampler.next_samples().await;
-        node.tell(Input::Path(PathInput::Traffic(samples))).await;
+        node.tell(NodeInput::Path(PathInput::Traffic(samples)))
+            .await;
     }
 }
 
-/// Returns the answer that refuses a command while the worker is overloaded; `None` if it must be carried out anyway.
-fn refusal(command: &KernelCommand) -> Option<Input> {
+/// Returns the answer that refuses a command while the worker is overloaded; `None` if it must be
+/// carried out anyway.
+fn refusal(command: &KernelCommand) -> Option<NodeInput> {
     const REASON: &str = "the kernel of this host is too slow for further changes";
 
     let session = match command {
@@ -118,29 +124,32 @@ fn refusal(command: &KernelCommand) -> Option<Input> {
         KernelCommand::WeaveNetKey(conn, _) => SessionId::Connection(*conn),
         KernelCommand::OpenTunnel(id, _) => {
             let event = TunnelEvent::Unusable(REASON.to_owned());
-            return Some(Input::Path(PathInput::Tunnel(*id, event)));
+            return Some(NodeInput::Path(PathInput::Tunnel(*id, event)));
         }
         _ => return None,
     };
 
     Some(match session {
-        SessionId::Connection(conn) => Input::Mesh(MeshInput::Closed {
+        SessionId::Connection(conn) => NodeInput::Mesh(MeshInput::Closed {
             conn,
             error: ConnectionError::other(REASON),
         }),
-        SessionId::Exchange(_) => Input::Path(PathInput::NoRoute(session, REASON.to_owned())),
+        SessionId::Exchange(_) => NodeInput::Path(PathInput::NoRoute(session, REASON.to_owned())),
     })
 }
 
 impl PathDriver {
-    pub(crate) fn new(host: Arc<Shared>, overlays: &Overlays) -> anyhow::Result<Self> {
+    pub(crate) fn new(host: Arc<SharedHost>, overlays: &Overlays) -> anyhow::Result<Self> {
         let fast_path = fast_path_meter(&host, overlays)?;
         let wakeups = fast_path.as_ref().map(|meter| meter.wakeups());
         let sleeve = overlays.engine().map(|engine| engine.meter());
 
         let mut samplers = JoinSet::new();
         for meter in fast_path.into_iter().chain(sleeve) {
-            samplers.spawn(report_traffic(Sampler::new(meter), host.node.clone()));
+            samplers.spawn(report_traffic(
+                TrafficSampler::new(meter),
+                host.node.clone(),
+            ));
         }
 
         Ok(Self {
@@ -148,7 +157,7 @@ impl PathDriver {
             _samplers: samplers,
             ring: overlays.programs().map(|_| open_ring(&host)).transpose()?,
             sleeve: overlays.sleeve.as_ref().ok().cloned(),
-            sender: Sender::default(),
+            sender: HeartbeatSender::default(),
             is_bpf: overlays.is_bpf(),
             streams: Streams::default(),
             tables: NewTables::default(),
@@ -176,7 +185,8 @@ impl PathDriver {
         Ok(self.dispatch(events))
     }
 
-    /// Returns the heartbeats that have arrived, also if the runtime hasn't noticed them yet. It makes no system call.
+    /// Returns the heartbeats that have arrived, also if the runtime hasn't noticed them yet. It
+    /// makes no system call.
     pub fn take_heartbeats(&mut self) -> Vec<Heartbeat> {
         let events = self.ring.as_mut().map(|ring| ring.get_mut().take());
         self.dispatch(events.unwrap_or_default())
@@ -199,7 +209,7 @@ impl PathDriver {
     }
 
     /// Carries out a command. Returns the input with which the node has to be answered, if any.
-    pub fn execute(&mut self, command: PathCommand) -> Option<Input> {
+    pub fn execute(&mut self, command: PathCommand) -> Option<NodeInput> {
         match command {
             PathCommand::Heartbeat {
                 session,
@@ -220,14 +230,16 @@ impl PathDriver {
                     Err(error) => Err(SendError::Other(error.to_string())),
                 };
 
-                return Some(Input::Path(PathInput::HeartbeatSent(session, result)));
+                return Some(NodeInput::Path(PathInput::HeartbeatSent(session, result)));
             }
             PathCommand::Sleeve(command) => self.drive_sleeve(command),
             PathCommand::Kernel(KernelCommand::Tables(mut tables)) => {
                 let mut waiting = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
                 match waiting.take() {
                     Some(earlier) => drop(tables.renumbered.splice(..0, earlier.renumbered)),
-                    None => self.host.send(Command::Tables(Arc::clone(&self.tables))),
+                    None => self
+                        .host
+                        .send(WorkerCommand::Tables(Arc::clone(&self.tables))),
                 }
                 *waiting = Some(tables);
             }
@@ -237,7 +249,7 @@ impl PathDriver {
                 {
                     return Some(refusal);
                 }
-                self.host.send(Command::Kernel(Box::new(command)));
+                self.host.send(WorkerCommand::Kernel(Box::new(command)));
             }
         }
 
@@ -289,13 +301,14 @@ impl PathDriver {
         }
     }
 
-    /// Serves streams over UDP on sleeve's port (wire.md 14.8); `None` without sleeve. Must be called only once.
+    /// Serves streams over UDP on sleeve's port (wire.md 14.8); `None` without sleeve. Must be
+    /// called only once.
     #[must_use]
     pub fn open_udp_endpoint(
         &self,
     ) -> Option<(
         Arc<udp::Endpoint>,
-        tokio::sync::mpsc::Receiver<udp::Incoming>,
+        tokio::sync::mpsc::Receiver<udp::IncomingUdpStream>,
     )> {
         let engine = self.sleeve.as_ref()?.engine();
         let send = Box::new(engine.datagram_sender());
@@ -315,7 +328,7 @@ impl PathDriver {
 
     /// Asks the worker to write the rules of network policy.
     pub fn enforce(&self, output: PolicyOutput) {
-        self.host.send(Command::Policy(output));
+        self.host.send(WorkerCommand::Policy(output));
     }
 
     /// Sets the parts of the address range that this host owns.
@@ -327,7 +340,7 @@ impl PathDriver {
 
     /// Sets the addresses that this host and its containers may use.
     pub fn set_address_use(&self, allowed: AddressUse) {
-        self.host.send(Command::AddressUse(allowed));
+        self.host.send(WorkerCommand::AddressUse(allowed));
     }
 
     /// Sets the addresses that each host may use; `None` without host keys.
@@ -336,7 +349,7 @@ impl PathDriver {
             sleeve.engine().set_allowed(allowed.clone());
         }
         self.host.allowed.send_replace(allowed);
-        self.host.send(Command::Allowed);
+        self.host.send(WorkerCommand::Allowed);
     }
 
     /// Sets the addresses of the peers that the operator has given.

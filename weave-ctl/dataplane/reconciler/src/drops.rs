@@ -1,5 +1,5 @@
-//! Finds the counters of dropped packets that keep rising. A total cannot show that, and a few drops are normal while
-//! a peer restarts or a route changes.
+//! Finds the counters of dropped packets that keep rising. A total cannot show that, and a few
+//! drops are normal while a peer restarts or a route changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub(crate) struct DropHistory {
 }
 
 impl DropHistory {
-    /// Records the counters of an overlay. The first sample is no rise, as BPF's counters outlive a daemon.
+    /// Records the counters of an overlay. The first sample is no rise, as BPF's counters outlive a
+    /// daemon.
     pub(crate) fn sample(
         &mut self,
         now: Now,
@@ -38,7 +39,8 @@ impl DropHistory {
             let rises = self.rises.entry((overlay, reason.to_owned())).or_default();
             let more = total.saturating_sub(before.get(reason).copied().unwrap_or(0));
 
-            // Sending fails whenever an interface is down for a moment. Separate outages are not one lasting fault.
+            // Sending fails whenever an interface is down for a moment. Separate outages are not
+            // one lasting fault.
             if more == 0 && reason == "send_error" {
                 rises.clear();
             }
@@ -63,7 +65,8 @@ impl DropHistory {
     }
 }
 
-/// Returns whether a counter has risen often enough, and recently enough, to count as a lasting fault.
+/// Returns whether a counter has risen often enough, and recently enough, to count as a lasting
+/// fault.
 fn keeps_rising(rises: &VecDeque<(Now, u64)>, now: Now) -> bool {
     rises.len() >= MIN_RISES
         && rises

@@ -1,6 +1,9 @@
-//! Encryption of the fast path: carries out the commands for ESP tunnels, and provides what they need on the host.
+//! Encryption of the fast path: carries out the commands for ESP tunnels, and provides what they
+//! need on the host.
 //!
-//! It opens, activates and closes tunnels for both weave and Weave Net peers, and reports each outcome to the node. A new tunnel is announced only once the firewall refuses unencrypted VXLAN from its peer.
+//! It opens, activates and closes tunnels for both weave and Weave Net peers, and reports each
+//! outcome to the node. A new tunnel is announced only once the firewall refuses unencrypted VXLAN
+//! from its peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -12,22 +15,24 @@ use weave_linux::xfrm::device;
 use weave_linux::{NetError, Netlink};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::{ConnId, secrets};
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_overlay::fastdp::datapath::Datapath;
-use weave_paths::esp::{Encapsulation, KeyParameters, MIN_SPI, Tunnel, TunnelEvent, TunnelId};
+use weave_paths::esp::{Encapsulation, EspTunnel, KeyParameters, MIN_SPI, TunnelEvent, TunnelId};
 use weave_paths::{NewPath, PathInput, SessionId, weave_net};
 use weave_types::Now;
 
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::overlays::{Overlays, one_line};
-use crate::tunnels::table::{Owner, selector_of};
-use crate::tunnels::{Failure, Mode, NewTunnel, Tunnels};
+use crate::tunnels::table::{TunnelOwner, selector_of};
+use crate::tunnels::{NewTunnel, TunnelFailure, TunnelMode, Tunnels};
 use crate::{Config, Repairs};
 
-/// First version of Linux in which BPF chooses the source address of a VXLAN device's packets (commit 26101f5ab6bd).
+/// First version of Linux in which BPF chooses the source address of a VXLAN device's packets
+/// (commit 26101f5ab6bd).
 const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 
-/// Returns whether the VXLAN device sends from `local`. Otherwise its packets match none of the tunnel's states.
+/// Returns whether the VXLAN device sends from `local`. Otherwise its packets match none of the
+/// tunnel's states.
 fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let version = release
@@ -38,7 +43,8 @@ fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
         || source_of_route(local, remote).is_ok_and(|source| source.ip() == local)
 }
 
-/// Returns the source address that the kernel chooses for packets to `remote`. `local` only selects the address family.
+/// Returns the source address that the kernel chooses for packets to `remote`. `local` only selects
+/// the address family.
 fn source_of_route(local: IpAddr, remote: SocketAddr) -> std::io::Result<SocketAddr> {
     let socket = UdpSocket::bind(if local.is_ipv4() {
         "0.0.0.0:0"
@@ -46,27 +52,29 @@ fn source_of_route(local: IpAddr, remote: SocketAddr) -> std::io::Result<SocketA
         "[::]:0"
     })?;
 
-    // `connect` only looks up the route. It uses sleeve's port, one below that of VXLAN, because no IPsec policy
-    // matches that port.
+    // `connect` only looks up the route. It uses sleeve's port, one below that of VXLAN, because no
+    // IPsec policy matches that port.
     socket.connect((remote.ip(), remote.port().wrapping_sub(1)))?;
     socket.local_addr()
 }
 
 /// Returns the input that tells the owner of a tunnel to get new keys.
-fn lost(owner: Owner) -> PathInput {
+fn lost(owner: TunnelOwner) -> PathInput {
     match owner {
-        Owner::Weave(id) => PathInput::Tunnel(id, TunnelEvent::Lost),
-        Owner::WeaveNet(conn) => PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Deleted),
+        TunnelOwner::Weave(id) => PathInput::Tunnel(id, TunnelEvent::Lost),
+        TunnelOwner::WeaveNet(conn) => {
+            PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Deleted)
+        }
     }
 }
 
-fn failed(owner: Owner, failure: Failure) -> PathInput {
+fn failed(owner: TunnelOwner, failure: TunnelFailure) -> PathInput {
     match (owner, failure) {
-        (_, Failure::SpiTaken) => lost(owner),
-        (Owner::Weave(id), Failure::Unusable(why)) => {
+        (_, TunnelFailure::SpiTaken) => lost(owner),
+        (TunnelOwner::Weave(id), TunnelFailure::Unusable(why)) => {
             PathInput::Tunnel(id, TunnelEvent::Unusable(why))
         }
-        (Owner::WeaveNet(conn), Failure::Unusable(why)) => {
+        (TunnelOwner::WeaveNet(conn), TunnelFailure::Unusable(why)) => {
             PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Unusable(why))
         }
     }
@@ -79,14 +87,14 @@ async fn connect_device(nl: &Netlink, datapath: &mut Datapath) -> anyhow::Result
 }
 
 /// Tunnels of this host.
-pub(crate) struct Esp {
+pub(crate) struct EspManager {
     /// The tunnels, or the reason why this host can have none.
     tunnels: Result<Tunnels, NetError>,
     /// Reason why this host has no xfrm device, once that has been tried.
     no_device: Option<String>,
 }
 
-impl Esp {
+impl EspManager {
     /// Adopts the tunnels that an earlier daemon has left, with their sockets for NAT-T.
     pub(crate) async fn adopt(nl: &Netlink, config: &Config, overlays: &Overlays) -> Self {
         let tunnels = Tunnels::adopt(nl.ns(), config.name).await;
@@ -123,7 +131,8 @@ impl Esp {
             .is_ok_and(|tunnels| !tunnels.is_empty())
     }
 
-    /// Returns whether a next hop of an earlier daemon matches this daemon's encryption options, and still has its tunnel.
+    /// Returns whether a next hop of an earlier daemon matches this daemon's encryption options,
+    /// and still has its tunnel.
     pub(crate) fn may_keep(&self, config: &Config, hop: &NextHop) -> bool {
         if hop.flags & NextHop::ENCRYPTED == 0 {
             return !config.is_encrypted
@@ -137,8 +146,10 @@ impl Esp {
         config.is_encrypted && tunnels.is_ok_and(|tunnels| tunnels.protects(selector_of(hop)))
     }
 
-    fn tunnels(&mut self) -> Result<&mut Tunnels, Failure> {
-        self.tunnels.as_mut().map_err(|error| Failure::of(error))
+    fn tunnels(&mut self) -> Result<&mut Tunnels, TunnelFailure> {
+        self.tunnels
+            .as_mut()
+            .map_err(|error| TunnelFailure::of(error))
     }
 
     /// Fails if this host can have no tunnel between these addresses.
@@ -148,9 +159,9 @@ impl Esp {
         overlays: &Overlays,
         local: IpAddr,
         remote: SocketAddr,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TunnelFailure> {
         if config.options.no_esp {
-            return Err(Failure::because("--no-esp"));
+            return Err(TunnelFailure::because("--no-esp"));
         }
 
         self.tunnels()?.check_support()?;
@@ -158,7 +169,7 @@ impl Esp {
             let why = format!(
                 "before Linux 5.19, {local} must be the source address of the route to the peer"
             );
-            return Err(Failure::Unusable(why));
+            return Err(TunnelFailure::Unusable(why));
         }
 
         Ok(())
@@ -191,32 +202,33 @@ impl Esp {
     /// Opens a tunnel to a weave peer.
     pub(crate) async fn open(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         now: Now,
         id: TunnelId,
-        tunnel: &Tunnel,
+        tunnel: &EspTunnel,
     ) {
         let opened = self.try_open(host, overlays, now, id, tunnel).await;
         let answer = opened.map(|()| PathInput::Tunnel(id, TunnelEvent::Decrypting));
-        self.announce(host, Owner::Weave(id), answer).await;
+        self.announce(host, TunnelOwner::Weave(id), answer).await;
     }
 
     async fn try_open(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         now: Now,
         id: TunnelId,
-        tunnel: &Tunnel,
-    ) -> Result<(), Failure> {
+        tunnel: &EspTunnel,
+    ) -> Result<(), TunnelFailure> {
         let remote = SocketAddr::new(tunnel.remote.ip(), host.config.vxlan_port());
         self.check_possible(&host.config, overlays, tunnel.local, remote)?;
 
         let is_nat_t = id.encapsulation == Encapsulation::Udp;
-        let no_nat_t = |why: String| Failure::Unusable(format!("NAT-T is not available: {why}"));
+        let no_nat_t =
+            |why: String| TunnelFailure::Unusable(format!("NAT-T is not available: {why}"));
         let mode = match self.provide_device(&host.nl, overlays).await {
-            Ok(()) => Mode::Device {
+            Ok(()) => TunnelMode::Device {
                 short_id: tunnel.short_id.get(),
             },
             Err(why) if is_nat_t => return Err(no_nat_t(why)),
@@ -225,8 +237,8 @@ impl Esp {
                 overlays
                     .ensure_vxlan(host, inbound_port)
                     .await
-                    .map_err(|error| Failure::Unusable(one_line(&error)))?;
-                Mode::Address { inbound_port }
+                    .map_err(|error| TunnelFailure::Unusable(one_line(&error)))?;
+                TunnelMode::Address { inbound_port }
             }
         };
 
@@ -235,7 +247,7 @@ impl Esp {
         }
 
         let new = NewTunnel {
-            owner: Owner::Weave(id),
+            owner: TunnelOwner::Weave(id),
             peer: tunnel.peer,
             secret: tunnel.secret.clone(),
             local: tunnel.local,
@@ -249,14 +261,14 @@ impl Esp {
     /// Opens the tunnel of a new connection with Weave Net.
     pub(crate) async fn open_for_weave_net(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &Overlays,
         now: Now,
         conn: ConnId,
         path: &NewPath,
         key: &SessionKey,
     ) {
-        let owner = Owner::WeaveNet(conn);
+        let owner = TunnelOwner::WeaveNet(conn);
         let remote = SocketAddr::new(path.remote.ip(), path.remote.port());
         let offer = KeyParameters {
             nonce: secrets::fresh(),
@@ -269,7 +281,7 @@ impl Esp {
             local: path.local,
             remote,
             ports: None,
-            mode: Mode::Address {
+            mode: TunnelMode::Address {
                 inbound_port: remote.port(),
             },
         };
@@ -282,12 +294,20 @@ impl Esp {
         self.announce(host, owner, answer).await;
     }
 
-    /// Tells the node of a new tunnel once the firewall refuses unencrypted VXLAN from its peer, or of a failure at once.
-    async fn announce(&self, host: &Shared, owner: Owner, answer: Result<PathInput, Failure>) {
+    /// Tells the node of a new tunnel once the firewall refuses unencrypted VXLAN from its peer, or
+    /// of a failure at once.
+    async fn announce(
+        &self,
+        host: &SharedHost,
+        owner: TunnelOwner,
+        answer: Result<PathInput, TunnelFailure>,
+    ) {
         let opened = match answer {
             Ok(opened) => opened,
             Err(failure) => {
-                host.node.tell(Input::Path(failed(owner, failure))).await;
+                host.node
+                    .tell(NodeInput::Path(failed(owner, failure)))
+                    .await;
                 return;
             }
         };
@@ -300,18 +320,18 @@ impl Esp {
             let input = if demanded.await {
                 opened
             } else {
-                failed(owner, Failure::because(missing))
+                failed(owner, TunnelFailure::because(missing))
             };
-            node.tell(Input::Path(input)).await;
+            node.tell(NodeInput::Path(input)).await;
         });
     }
 
     /// Begins to encrypt. `announced` is the key of a Weave Net peer.
     pub(crate) async fn activate(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         now: Now,
-        owner: Owner,
+        owner: TunnelOwner,
         announced: Option<KeyParameters>,
     ) {
         let Ok(tunnels) = &mut self.tunnels else {
@@ -320,16 +340,16 @@ impl Esp {
 
         let input = match (tunnels.activate(now, owner, announced), owner) {
             (Ok(None), _) => return,
-            (Ok(Some(slot)), Owner::Weave(id)) => {
+            (Ok(Some(slot)), TunnelOwner::Weave(id)) => {
                 PathInput::Tunnel(id, TunnelEvent::Encrypting { slot })
             }
-            (Ok(Some(_)), Owner::WeaveNet(conn)) => {
+            (Ok(Some(_)), TunnelOwner::WeaveNet(conn)) => {
                 PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Encrypting)
             }
             (Err(failure), _) => failed(owner, failure),
         };
 
-        host.node.tell(Input::Path(input)).await;
+        host.node.tell(NodeInput::Path(input)).await;
     }
 
     /// Closes the tunnels of a session.
@@ -339,8 +359,8 @@ impl Esp {
         }
     }
 
-    /// Removes the closed tunnels to an address that now has an unencrypted path. If the result is `true`, [`Self::check`]
-    /// has to follow.
+    /// Removes the closed tunnels to an address that now has an unencrypted path. If the result is
+    /// `true`, [`Self::check`] has to follow.
     pub(crate) fn remove(&mut self, remote: SocketAddr) -> bool {
         let Ok(tunnels) = &mut self.tunnels else {
             return false;
@@ -348,11 +368,11 @@ impl Esp {
         tunnels.remove(SocketAddr::new(remote.ip(), remote.port()))
     }
 
-    /// Repairs tunnels, reports those that need new keys, and deletes the closed ones that none of `hops` has used within
-    /// `grace`.
+    /// Repairs tunnels, reports those that need new keys, and deletes the closed ones that none of
+    /// `hops` has used within `grace`.
     pub(crate) async fn check(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         now: Now,
         hops: &BTreeMap<u32, NextHop>,
         grace: Duration,
@@ -377,9 +397,9 @@ impl Esp {
 
         for owner in checked.worn {
             // Weave Net cannot replace keys.
-            if let Owner::Weave(id) = owner {
+            if let TunnelOwner::Weave(id) = owner {
                 host.node
-                    .tell(Input::Path(PathInput::Tunnel(id, TunnelEvent::Worn)))
+                    .tell(NodeInput::Path(PathInput::Tunnel(id, TunnelEvent::Worn)))
                     .await;
             }
         }
@@ -391,7 +411,7 @@ impl Esp {
             );
         }
         for owner in checked.lost {
-            host.node.tell(Input::Path(lost(owner))).await;
+            host.node.tell(NodeInput::Path(lost(owner))).await;
         }
 
         Ok(())
@@ -437,7 +457,8 @@ impl Esp {
         repairs.add("ipsec", format!("{} {fault}", device::NAME), result.await);
     }
 
-    /// Deletes all tunnels and their device. All VXLAN traffic must have stopped, as it would leave unencrypted.
+    /// Deletes all tunnels and their device. All VXLAN traffic must have stopped, as it would leave
+    /// unencrypted.
     pub(crate) async fn clear(self, nl: &Netlink) -> Result<(), NetError> {
         self.tunnels.map_or(Ok(()), Tunnels::clear)?;
         device::remove(nl).await

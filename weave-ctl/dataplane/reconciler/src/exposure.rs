@@ -1,6 +1,9 @@
-//! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
+//! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request
+//! (control.md 7.4).
 //!
-//! The saved list of addresses determines both the addresses on the bridge and the firewall rules between this host and the weave network. The rules are installed before an address is added, and a change that fails is undone. Periodic checks restore whatever another program has removed.
+//! The saved list of addresses determines both the addresses on the bridge and the firewall rules
+//! between this host and the weave network. The rules are installed before an address is added, and
+//! a change that fails is undone. Periodic checks restore whatever another program has removed.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -10,10 +13,10 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
 use weave_api_types::service::HostAddress;
-use weave_linux::barrier::{Marking, SourceHiding};
-use weave_linux::expose::{self, Exposed, Masquerade};
+use weave_linux::barrier::{MarkingSupport, SourceHiding};
+use weave_linux::expose::{self, ExposedAddress, Masquerade};
 use weave_linux::firewall::managed::ManagedTable;
-use weave_linux::gateway::{self, Bridges, Use};
+use weave_linux::gateway::{self, GatewayBridges, Use};
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink, barrier, ipv6, secondary};
 use weave_node::{AddressUse, RequestError};
@@ -22,14 +25,14 @@ use weave_store::Store;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::{Config, Repairs, TrafficRules};
 
 /// Pause after the firewall or the disk has refused a change of the named networks.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Keeps the rules in step with the node's networks, once their table is complete.
-pub(crate) async fn follow_networks(host: Arc<Shared>) {
+pub(crate) async fn follow_networks(host: Arc<SharedHost>) {
     let mut changes = host.node.network_changes();
     changes.mark_changed();
     if host.node.started().await.is_err() {
@@ -51,7 +54,7 @@ pub(crate) async fn follow_networks(host: Arc<Shared>) {
 
 /// Why a list is installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum InstallStep {
     /// A change has failed, and the earlier list is restored.
     Undo,
     /// The list is new.
@@ -62,7 +65,7 @@ enum Step {
 pub(crate) struct Exposure {
     nl: Netlink,
     node: NodeHandle,
-    bridges: Bridges,
+    bridges: GatewayBridges,
     store: Arc<Store>,
     traffic_rules: TrafficRules,
     /// Range that gives the bridge IPv6 addresses.
@@ -70,30 +73,33 @@ pub(crate) struct Exposure {
     /// Addresses that this host may use. The others stay in the list, but not on the bridge.
     allowed: watch::Sender<AddressUse>,
     /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
-    list: Mutex<Vec<Exposed>>,
+    list: Mutex<Vec<ExposedAddress>>,
     /// Copy of `list` for readers that must not wait for the firewall.
-    published: watch::Sender<Vec<Exposed>>,
-    /// Address ranges of this host for which traffic from outside is not masqueraded (`--no-masq-local`).
+    published: watch::Sender<Vec<ExposedAddress>>,
+    /// Address ranges of this host for which traffic from outside is not masqueraded
+    /// (`--no-masq-local`).
     local: Mutex<Vec<Cidr>>,
     /// Devices that lead to the other interfaces of attached containers.
     secondary: Mutex<BTreeSet<String>>,
     gateway: Mutex<ManagedTable>,
     marking: Mutex<ManagedTable>,
-    /// Listing of the gateway's rules after the latest attempt to install them, for readers that must not wait for the firewall.
+    /// Listing of the gateway's rules after the latest attempt to install them, for readers that
+    /// must not wait for the firewall.
     rules: Mutex<Option<String>>,
     /// Whether the latest installation has failed, so that `rules` may not be the wanted ones.
     has_failed: AtomicBool,
-    support: Mutex<Support>,
+    support: Mutex<BarrierSupport>,
 }
 
 /// Which parts of the [`barrier`] have worked on this host; `None` before the first attempt.
 #[derive(Default)]
-struct Support {
+struct BarrierSupport {
     filter: Option<bool>,
     marking: Option<bool>,
 }
 
-/// Records the result of an attempt. A failure is tolerated if the kernel has never accepted this part: the nftables rules alone must then suffice.
+/// Records the result of an attempt. A failure is tolerated if the kernel has never accepted this
+/// part: the nftables rules alone must then suffice.
 fn tolerate_unsupported(
     has_worked: &mut Option<bool>,
     result: Result<(), NetError>,
@@ -112,20 +118,21 @@ fn tolerate_unsupported(
 }
 
 impl Exposure {
-    /// Restores the saved addresses and their rules. Fails only if the devices cannot be listed; other errors are logged.
+    /// Restores the saved addresses and their rules. Fails only if the devices cannot be listed;
+    /// other errors are logged.
     pub(crate) async fn restore(
         nl: &Netlink,
         node: &NodeHandle,
         config: &Config,
         traffic_rules: &TrafficRules,
         store: &Arc<Store>,
-        list: Vec<Exposed>,
+        list: Vec<ExposedAddress>,
     ) -> Result<Self, NetError> {
         let links = nl.links().await?;
         let exposure = Self {
             nl: nl.clone(),
             node: node.clone(),
-            bridges: Bridges {
+            bridges: GatewayBridges {
                 weave: config.options.weave_bridge.clone(),
                 docker: config.options.docker_bridge.clone(),
                 is_kubernetes: config.is_kubernetes,
@@ -164,14 +171,14 @@ impl Exposure {
     }
 
     /// Returns the entries, of both IP families, whose addresses the bridge should have.
-    async fn wanted(&self, list: &[Exposed]) -> Vec<Exposed> {
+    async fn wanted(&self, list: &[ExposedAddress]) -> Vec<ExposedAddress> {
         let rules = self.rules.lock().await;
         let mut all = expose::complete(list, self.ipv6);
         all.retain(|exposed| may_exist(exposed, rules.as_deref().unwrap_or_default()));
         all
     }
 
-    async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
+    async fn wanted_addresses(&self, list: &[ExposedAddress]) -> Vec<IpNetwork> {
         let usable: Vec<_> = list
             .iter()
             .filter(|exposed| self.may_use(exposed.cidr))
@@ -190,7 +197,8 @@ impl Exposure {
         wanted
     }
 
-    /// Returns whether the bridge can have IPv6 addresses, which the kernel refuses below a minimum MTU.
+    /// Returns whether the bridge can have IPv6 addresses, which the kernel refuses below a minimum
+    /// MTU.
     async fn mtu_allows_ipv6(&self) -> bool {
         let bridge = self.nl.find_link(&self.bridges.weave).await;
         bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU))
@@ -200,7 +208,8 @@ impl Exposure {
         self.allowed.borrow().allows(address.ip())
     }
 
-    /// Takes the addresses from the bridge that an ephemeral host may not use, and puts back those that it may use again.
+    /// Takes the addresses from the bridge that an ephemeral host may not use, and puts back those
+    /// that it may use again.
     pub(crate) async fn follow_lease(&self, allowed: AddressUse) -> Result<(), NetError> {
         let list = self.published.borrow().clone();
         let had = self.wanted_addresses(&list).await;
@@ -295,7 +304,8 @@ impl Exposure {
         applied
     }
 
-    /// Adapts the rules to the secondary ports among the host's devices. [`Self::repair_rules`] retries after a failure.
+    /// Adapts the rules to the secondary ports among the host's devices. [`Self::repair_rules`]
+    /// retries after a failure.
     pub(crate) async fn adapt(&self, links: &[Link]) -> Result<(), NetError> {
         let devices = secondary::devices(links, &self.bridges.docker);
         if *self.secondary.lock().await == devices {
@@ -311,8 +321,8 @@ impl Exposure {
         self.apply(&list).await
     }
 
-    /// Takes the named networks of each address from the node's table, which must be complete. Returns whether they have
-    /// changed.
+    /// Takes the named networks of each address from the node's table, which must be complete.
+    /// Returns whether they have changed.
     async fn update_named(&self) -> bool {
         let mut list = self.list.lock().await;
         let networks = self.node.networks();
@@ -355,7 +365,7 @@ impl Exposure {
         self.change(cidrs, remove, purpose.is_none()).await
     }
 
-    async fn save(&self, list: &[Exposed]) -> Result<(), RequestError> {
+    async fn save(&self, list: &[ExposedAddress]) -> Result<(), RequestError> {
         let list = list.to_vec();
         self.store
             .write(move |store| store.save_exposed(&list))
@@ -365,7 +375,8 @@ impl Exposure {
 
     /// Restores exposed addresses and their routes that another program has removed.
     pub(crate) async fn repair_addresses(&self, repairs: &mut Repairs) {
-        // The lock may be held by a call that waits for the firewall, and updates the bridge itself.
+        // The lock may be held by a call that waits for the firewall, and updates the bridge
+        // itself.
         let Ok(list) = self.list.try_lock() else {
             return;
         };
@@ -386,7 +397,8 @@ impl Exposure {
         };
 
         for cidr in self.wanted_addresses(&list).await {
-            // An interface has an IPv6 address only once, but an IPv4 address with several prefix lengths.
+            // An interface has an IPv6 address only once, but an IPv4 address with several prefix
+            // lengths.
             let is_present = present
                 .iter()
                 .any(|address| *address == cidr || (cidr.is_ipv6() && address.ip() == cidr.ip()));
@@ -405,7 +417,7 @@ impl Exposure {
         }
     }
 
-    async fn repair_barrier(&self, list: &[Exposed], repairs: &mut Repairs) {
+    async fn repair_barrier(&self, list: &[ExposedAddress], repairs: &mut Repairs) {
         let name = &self.bridges.weave;
         let is_supported = self.support.lock().await.filter == Some(true);
         if is_supported && matches!(barrier::exists(&self.nl, name).await, Ok(false)) {
@@ -418,19 +430,19 @@ impl Exposure {
         }
     }
 
-    async fn apply_barrier(&self, list: &[Exposed]) -> Result<(), NetError> {
+    async fn apply_barrier(&self, list: &[ExposedAddress]) -> Result<(), NetError> {
         let wanted = self.wanted(list).await;
         let mut support = self.support.lock().await;
         let marking = match support.marking {
-            Some(true) => Marking::Supported,
-            Some(false) | None => Marking::Unsupported,
+            Some(true) => MarkingSupport::Supported,
+            Some(false) | None => MarkingSupport::Unsupported,
         };
 
         let applied = barrier::apply(&self.nl, &self.bridges, &wanted, marking).await;
         tolerate_unsupported(&mut support.filter, applied)
     }
 
-    async fn apply_rules(&self, addresses: &[Exposed]) -> Result<(), NetError> {
+    async fn apply_rules(&self, addresses: &[ExposedAddress]) -> Result<(), NetError> {
         let local: Vec<IpNetwork> = self
             .local
             .lock()
@@ -465,7 +477,7 @@ impl Exposure {
         tolerate_unsupported(&mut self.support.lock().await.marking, installed)
     }
 
-    async fn apply_marking(&self, addresses: &[Exposed]) -> Result<(), NetError> {
+    async fn apply_marking(&self, addresses: &[ExposedAddress]) -> Result<(), NetError> {
         let ns = self.nl.ns();
         let mut table = self.marking.lock().await;
         table.invalidate();
@@ -491,7 +503,8 @@ impl Exposure {
             || self.marking.lock().await.was_changed(ns).await
     }
 
-    /// Reinstalls the rules if their installation has failed, or another program has changed or deleted them.
+    /// Reinstalls the rules if their installation has failed, or another program has changed or
+    /// deleted them.
     pub(crate) async fn repair_rules(&self, repairs: &mut Repairs) {
         let list = self.list.lock().await;
         let is_listed = self.rules.lock().await.is_some();
@@ -511,15 +524,15 @@ impl Exposure {
         }
     }
 
-    /// Changes the entries of addresses in the list, on the disk and in the kernel. `always`: also if the list stays as it
-    /// is. Returns whether the list has changed.
+    /// Changes the entries of addresses in the list, on the disk and in the kernel. `always`: also
+    /// if the list stays as it is. Returns whether the list has changed.
     ///
     /// # Errors
     /// Fails if the kernel or the disk refuses the change, which is then undone.
     async fn change(
         &self,
         cidrs: &[IpNetwork],
-        edit: impl Fn(&mut Vec<Exposed>, IpNetwork),
+        edit: impl Fn(&mut Vec<ExposedAddress>, IpNetwork),
         always: bool,
     ) -> Result<bool, RequestError> {
         let mut list = self.list.lock().await;
@@ -541,9 +554,9 @@ impl Exposure {
         }
 
         self.save(&new).await?;
-        if let Err(error) = self.install(cidrs, &new, Step::Apply).await {
+        if let Err(error) = self.install(cidrs, &new, InstallStep::Apply).await {
             // The first error is reported.
-            let _ = self.install(cidrs, &list, Step::Undo).await;
+            let _ = self.install(cidrs, &list, InstallStep::Undo).await;
             let _ = self.save(&list).await;
             return Err(RequestError::internal(error));
         }
@@ -552,13 +565,13 @@ impl Exposure {
         Ok(std::mem::replace(&mut *list, new) != *list)
     }
 
-    /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
-    /// rules.
+    /// Installs the rules of a list, and adds or removes addresses accordingly. An address never
+    /// exists without its rules.
     async fn install(
         &self,
         cidrs: &[IpNetwork],
-        list: &[Exposed],
-        step: Step,
+        list: &[ExposedAddress],
+        step: InstallStep,
     ) -> Result<(), NetError> {
         let nl = &self.nl;
         let name = &self.bridges.weave;
@@ -571,7 +584,7 @@ impl Exposure {
         }
 
         let applied = self.apply(list).await;
-        if step == Step::Undo {
+        if step == InstallStep::Undo {
             // The firewall may still fail, and then has the rules from before the change.
             let protected = self.wanted_addresses(list).await;
             wanted.retain(|cidr| protected.contains(cidr));
@@ -592,7 +605,7 @@ impl Exposure {
         Ok(())
     }
 
-    async fn apply(&self, list: &[Exposed]) -> Result<(), NetError> {
+    async fn apply(&self, list: &[ExposedAddress]) -> Result<(), NetError> {
         let addresses = expose::complete(list, self.ipv6);
         let applied = self.apply_rules(&addresses).await;
         let has_failed = !matches!(applied, Ok(()) | Err(NetError::NoProgram(_)));
@@ -611,14 +624,15 @@ impl Exposure {
     }
 }
 
-fn mark_for_dns(list: &mut [Exposed], cidr: IpNetwork) {
+fn mark_for_dns(list: &mut [ExposedAddress], cidr: IpNetwork) {
     for exposed in list {
         exposed.with_dns |= exposed.cidr == cidr;
     }
 }
 
-/// Returns whether the bridge may have an address. Without its `rules`, the address would admit everybody.
-fn may_exist(address: &Exposed, rules: &str) -> bool {
+/// Returns whether the bridge may have an address. Without its `rules`, the address would admit
+/// everybody.
+fn may_exist(address: &ExposedAddress, rules: &str) -> bool {
     let is_open = address.uses.contains(&Use::Expose) && !address.leads_to_named_network();
     is_open || !gateway::listed_uses(rules, address.cidr).is_empty()
 }

@@ -1,4 +1,5 @@
-//! Subnets of named networks outside the allocation range, which the rest of the host knows nothing about.
+//! Subnets of named networks outside the allocation range, which the rest of the host knows nothing
+//! about.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -38,7 +39,8 @@ impl ExternalSubnets {
         }
     }
 
-    /// Keeps Docker out of exactly the custom subnets that this host uses. `bridge` is an interface index.
+    /// Keeps Docker out of exactly the custom subnets that this host uses. `bridge` is an interface
+    /// index.
     pub(crate) async fn reserve(&mut self, nl: &Netlink, bridge: u32) -> Result<(), NetError> {
         let wanted: Vec<_> = self
             .table
@@ -63,8 +65,9 @@ impl ExternalSubnets {
         Ok(())
     }
 
-    /// Returns whether a packet that was refused at some time belonged to a network of other hosts, and so was not forged. Such
-    /// packets arrive just after this host has left, and as floods in a partial mesh.
+    /// Returns whether a packet that was refused at some time belonged to a network of other hosts,
+    /// and so was not forged. Such packets arrive just after this host has left, and as floods in a
+    /// partial mesh.
     pub(crate) fn explains(&self, address: IpAddr, refused_at: Now) -> bool {
         let unjoined = self.table.unjoined().map(|entry| entry.network.subnet);
         let former = self

@@ -1,10 +1,10 @@
-//! Retries after failures of host operations (deleted device, no memory, no route). Such failures never end the daemon;
-//! all kernel state is synchronised again after a delay.
+//! Retries after failures of host operations (deleted device, no memory, no route). Such failures
+//! never end the daemon; all kernel state is synchronised again after a delay.
 //!
 //! States: *idle*, and *retry pending* from a failure until the retry is taken.
 //!
-//! Invariants: at most one retry is pending, and further failures do not postpone it. The delay doubles up to
-//! its maximum, and starts over after twice that time without a failure.
+//! Invariants: at most one retry is pending, and further failures do not postpone it. The delay
+//! doubles up to its maximum, and starts over after twice that time without a failure.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// Recent failures of host operations.
 #[derive(Default)]
-pub(super) struct Failures {
+pub(super) struct HostFailures {
     /// Latest failure with its time.
     latest: Option<(String, Now)>,
     /// Time of the next retry.
@@ -24,7 +24,7 @@ pub(super) struct Failures {
     delay: Duration,
 }
 
-impl Failures {
+impl HostFailures {
     /// Records a failure and schedules a retry.
     pub(super) fn record(&mut self, now: Now, error: String) {
         if self.retry_at.is_none() {
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn retries_have_increasing_delays() {
-        let mut failures = Failures::default();
+        let mut failures = HostFailures::default();
         let mut now = Duration::ZERO;
         for _ in 0..100 {
             failures.record(now, "no memory".to_owned());

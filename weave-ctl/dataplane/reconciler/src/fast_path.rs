@@ -1,7 +1,8 @@
-//! Starts the fast path: chooses between BPF and Open vSwitch, removes what the other back end has left behind, and
-//! creates the network devices.
+//! Starts the fast path: chooses between BPF and Open vSwitch, removes what the other back end has
+//! left behind, and creates the network devices.
 //!
-//! `--datapath` can force a back end. By default BPF is tried first, then Open vSwitch. If neither works, the host has no fast path, and all frames take sleeve.
+//! `--datapath` can force a back end. By default BPF is tried first, then Open vSwitch. If neither
+//! works, the host has no fast path, and all frames take sleeve.
 
 use std::ops::{Deref, DerefMut};
 
@@ -11,9 +12,9 @@ use weave_config::DatapathChoice;
 use weave_linux::bridge::{self, PortFlags, VxlanRole};
 use weave_linux::link::Link;
 use weave_linux::openvswitch::devices::DATAPATH;
-use weave_linux::openvswitch::{Client, devices};
+use weave_linux::openvswitch::{OvsClient, devices};
 use weave_linux::{Netlink, bridge_check, unprivileged};
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_node_handle::NodeHandle;
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
@@ -73,7 +74,7 @@ impl DerefMut for ActiveBackend {
 }
 
 /// Everything that is needed to start a back end.
-pub(super) struct Start<'a> {
+pub(super) struct FastPathStarter<'a> {
     /// Settings of the host.
     pub config: &'a Config,
     /// Connection to the host's network namespace.
@@ -86,7 +87,7 @@ pub(super) struct Start<'a> {
     pub short_id: ShortId,
 }
 
-impl Start<'_> {
+impl FastPathStarter<'_> {
     /// Starts the back end that the options ask for.
     ///
     /// # Errors
@@ -158,9 +159,10 @@ impl Start<'_> {
         Ok(backend)
     }
 
-    /// Starts the Open vSwitch back end. `no_bpf` is the reason why BPF does not work, if that is known already.
+    /// Starts the Open vSwitch back end. `no_bpf` is the reason why BPF does not work, if that is
+    /// known already.
     async fn ovs(&self, no_bpf: Option<String>) -> Result<ActiveBackend> {
-        let client = Client::open(DATAPATH)?;
+        let client = OvsClient::open(DATAPATH)?;
         let adopts = self.nl.find_link(DATAPATH).await?.is_some();
         if !adopts {
             self.clear_bpf().await;
@@ -173,7 +175,7 @@ impl Start<'_> {
 
         let node = self.node.clone();
         let on_heartbeat =
-            Box::new(move |heartbeat| node.offer(Input::Path(PathInput::Heartbeat(heartbeat))));
+            Box::new(move |heartbeat| node.offer(NodeInput::Path(PathInput::Heartbeat(heartbeat))));
         let switch = OpenVswitch::new(
             client,
             programs,
@@ -184,7 +186,8 @@ impl Start<'_> {
         let mut backend = ActiveBackend::Ovs(Box::new(switch));
         self.connect(&mut backend).await?;
 
-        // Take over the devices for peers with other ports, which would otherwise keep sending flow misses to the earlier daemon.
+        // Take over the devices for peers with other ports, which would otherwise keep sending flow
+        // misses to the earlier daemon.
         for link in self.nl.links().await? {
             if let Some(port) = devices::vxlan_port(&link)
                 && backend.add_vxlan(&link.name, link.index, port).is_err()
@@ -206,7 +209,8 @@ impl Start<'_> {
         Ok(backend)
     }
 
-    /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames. Named networks stay apart.
+    /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames.
+    /// Named networks stay apart.
     async fn clear_bpf(&self) {
         let pins = &self.config.paths.bpf_dir;
         let has_networks = networks::are_pinned(pins);
@@ -222,7 +226,8 @@ impl Start<'_> {
         }
     }
 
-    /// Removes the filters and VXLAN devices of the BPF fast path. If there are named networks, the ports keep their programs, which then only isolate.
+    /// Removes the filters and VXLAN devices of the BPF fast path. If there are named networks, the
+    /// ports keep their programs, which then only isolate.
     async fn clear_bpf_devices(&self, has_networks: bool) -> Result<()> {
         let mut ports = Vec::new();
         for link in self.nl.links().await? {
@@ -302,8 +307,8 @@ pub(super) async fn receive_vxlan(
     backend.add_vxlan(&name, link.index, port)
 }
 
-/// Returns the first fault of a VXLAN device or of sleeve's TAP. `flags` are its expected flags as a bridge
-/// port, which Open vSwitch ignores. `links` are all devices of the host.
+/// Returns the first fault of a VXLAN device or of sleeve's TAP. `flags` are its expected flags as
+/// a bridge port, which Open vSwitch ignores. `links` are all devices of the host.
 pub(super) fn port_fault(
     backend: Option<&ActiveBackend>,
     found: Option<&Link>,

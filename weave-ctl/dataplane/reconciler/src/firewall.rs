@@ -1,5 +1,5 @@
-//! Tasks that keep the firewall rules of this daemon. Only they, and the requests that change rules, wait for `nft`,
-//! `iptables` and `firewall-cmd`.
+//! Tasks that keep the firewall rules of this daemon. Only they, and the requests that change
+//! rules, wait for `nft`, `iptables` and `firewall-cmd`.
 
 mod gateway_rules;
 pub(crate) mod port_rules;
@@ -11,30 +11,32 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use weave_linux::firewall::iptables::Backends;
-use weave_linux::firewall::subscription::Subscription;
+use weave_linux::firewall::subscription::FirewallSubscription;
 use weave_linux::link::Link;
 use weave_types::address::Cidr;
 
 use crate::Repairs;
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use gateway_rules::GatewayRules;
 use port_rules::PortRules;
 use traffic_rules::TrafficRules;
 
 /// Delay between a notification and the check, as rules usually change in groups.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Minimum pause after a check, as a multiple of its duration: listing the rules of thousands of services is slow.
+/// Minimum pause after a check, as a multiple of its duration: listing the rules of thousands of
+/// services is slow.
 const PAUSE_FACTOR: u32 = 20;
 /// Maximum pause after a check, which may have waited for a hanging program.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// Minimum delay after a repair, so that a conflict with another program does not cause a busy loop.
+/// Minimum delay after a repair, so that a conflict with another program does not cause a busy
+/// loop.
 const REPAIR_DELAY: Duration = Duration::from_secs(5);
 /// Interval between checks without a notification.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// State of the host that the rules follow.
 #[derive(Clone, Default)]
-struct Wanted {
+struct FirewallInputs {
     links: Arc<[Link]>,
     /// Address ranges for which traffic from outside is not masqueraded.
     ranges: Vec<Cidr>,
@@ -47,7 +49,7 @@ pub(crate) struct Firewall {
     pub(crate) port_rules: PortRules,
     pub(crate) traffic_rules: TrafficRules,
     pub(crate) gateway_rules: GatewayRules,
-    wanted: watch::Sender<Wanted>,
+    wanted: watch::Sender<FirewallInputs>,
     changed: watch::Sender<()>,
 }
 
@@ -85,12 +87,12 @@ impl Firewall {
 }
 
 /// Makes the rules follow the interfaces and ranges. Runs until aborted.
-pub(crate) async fn follow(host: Arc<Shared>) {
+pub(crate) async fn follow(host: Arc<SharedHost>) {
     let mut wanted = host.firewall.wanted.subscribe();
     let mut gateways = host.firewall.gateway_rules.changes();
 
     loop {
-        let Wanted {
+        let FirewallInputs {
             links,
             ranges,
             peers,
@@ -122,11 +124,11 @@ pub(crate) async fn follow(host: Arc<Shared>) {
     }
 }
 
-/// Restores rules that another program has changed or deleted, and admits container traffic in a firewall that was
-/// started later. The rules are checked when nftables reports a change, and periodically for legacy iptables, which
-/// reports none. A failed installation is retried, with a delay that doubles up to [`MAX_PAUSE`].
-/// Runs until aborted.
-pub(crate) async fn repair(host: Arc<Shared>) {
+/// Restores rules that another program has changed or deleted, and admits container traffic in a
+/// firewall that was started later. The rules are checked when nftables reports a change, and
+/// periodically for legacy iptables, which reports none. A failed installation is retried, with a
+/// delay that doubles up to [`MAX_PAUSE`]. Runs until aborted.
+pub(crate) async fn repair(host: Arc<SharedHost>) {
     let traffic_rules = &host.firewall.traffic_rules;
     let mut subscription = None;
     let mut retry_delay = INTERVAL;
@@ -136,7 +138,7 @@ pub(crate) async fn repair(host: Arc<Shared>) {
         let is_poll = subscription.is_some();
         if !is_poll {
             // Subscribed before the check, so that no change is missed.
-            let subscribed = Subscription::subscribe(host.nl.ns()).await;
+            let subscribed = FirewallSubscription::subscribe(host.nl.ns()).await;
             match subscribed {
                 Ok(subscribed) => subscription = Some(subscribed),
                 Err(error) => tracing::debug!(%error, "polling the firewall for changes"),
@@ -177,7 +179,8 @@ pub(crate) async fn repair(host: Arc<Shared>) {
             retry_delay = (retry_delay * 2).min(MAX_PAUSE);
         }
 
-        // The pause counts from now, not from the next change. A flush leaves the host open, so after a quiet period it must be repaired without a long wait.
+        // The pause counts from now, not from the next change. A flush leaves the host open, so
+        // after a quiet period it must be repaired without a long wait.
         let checked = Instant::now();
         if wait_for_change(subscription.as_ref(), &host, retry_at).await {
             subscription = None;
@@ -186,16 +189,17 @@ pub(crate) async fn repair(host: Arc<Shared>) {
     }
 }
 
-/// Returns whether an installation has to be retried. [`follow`] does that for the rules of the mesh ports.
-async fn has_failed(host: &Shared) -> bool {
+/// Returns whether an installation has to be retried. [`follow`] does that for the rules of the
+/// mesh ports.
+async fn has_failed(host: &SharedHost) -> bool {
     host.exposure.has_failed() || host.firewall.traffic_rules.has_failed().await
 }
 
-/// Waits until the rules may have changed, or a retry is due. Returns `true` if all rules have to be checked, and `false`
-/// if only legacy iptables is due for its periodic check.
+/// Waits until the rules may have changed, or a retry is due. Returns `true` if all rules have to
+/// be checked, and `false` if only legacy iptables is due for its periodic check.
 async fn wait_for_change(
-    subscription: Option<&Subscription>,
-    host: &Shared,
+    subscription: Option<&FirewallSubscription>,
+    host: &SharedHost,
     retry_at: Instant,
 ) -> bool {
     let Some(subscription) = subscription else {

@@ -1,6 +1,8 @@
-//! Keeps each of [Docker's bridges for named networks](weave_linux::named_bridge) working as a gateway.
+//! Keeps each of [Docker's bridges for named networks](weave_linux::named_bridge) working as a
+//! gateway.
 //!
-//! The kernel has all state: a bridge's group says that it is a gateway, and its address says of which network.
+//! The kernel has all state: a bridge's group says that it is a gateway, and its address says of
+//! which network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +15,9 @@ use weave_linux::{expose, ipv6};
 use weave_overlay::fastdp::attach::Hook;
 use weave_overlay::fastdp::networks::{gateway_mac, id};
 use weave_types::address::{Cidr, IpNetwork};
-use weave_types::network::{Entry, Networks, State};
+use weave_types::network::{NetworkEntry, NetworkStanding, Networks};
 
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::overlays::Overlays;
 
 /// Gateways of this host.
@@ -33,26 +35,28 @@ pub(crate) struct Gateways {
 struct NetworkBridge {
     /// Subnets of both families.
     subnets: Vec<IpNetwork>,
-    /// Whether the host reaches the network's containers through it. That of an internal network has no link.
+    /// Whether the host reaches the network's containers through it. That of an internal network
+    /// has no link.
     has_link: bool,
 }
 
 /// What a reconciliation works with.
-pub(crate) struct Surroundings<'a> {
-    pub(crate) host: &'a Shared,
+pub(crate) struct GatewayContext<'a> {
+    pub(crate) host: &'a SharedHost,
     pub(crate) overlays: &'a mut Overlays,
     /// Complete table of the networks.
     pub(crate) networks: &'a Networks,
 }
 
 impl Gateways {
-    /// Finds Docker's bridge with this address, sets it up as the gateway of its network, and returns it.
+    /// Finds Docker's bridge with this address, sets it up as the gateway of its network, and
+    /// returns it.
     pub(crate) async fn open(
         &mut self,
-        around: &mut Surroundings<'_>,
+        around: &mut GatewayContext<'_>,
         gateway: Cidr,
     ) -> Result<Link> {
-        let Shared { nl, config, .. } = around.host;
+        let SharedHost { nl, config, .. } = around.host;
         let entry = around
             .networks
             .at(gateway.ip())
@@ -82,9 +86,10 @@ impl Gateways {
         Ok(bridge)
     }
 
-    /// Restores the programs, links, map entries and rules of all gateways, and removes those of bridges that are gone.
-    pub(crate) async fn reconcile(&mut self, around: &mut Surroundings<'_>) -> Result<()> {
-        let Shared { nl, config, .. } = around.host;
+    /// Restores the programs, links, map entries and rules of all gateways, and removes those of
+    /// bridges that are gone.
+    pub(crate) async fn reconcile(&mut self, around: &mut GatewayContext<'_>) -> Result<()> {
+        let SharedHost { nl, config, .. } = around.host;
         let devices = nl.links().await?;
         let weave_bridge = nl.link(&config.options.weave_bridge).await?;
 
@@ -123,15 +128,16 @@ impl Gateways {
         result.and(self.route(around.host).await)
     }
 
-    /// Attaches the filters to a bridge, and links it to its network unless that is internal. Returns the entry for the BPF map if there is a link.
+    /// Attaches the filters to a bridge, and links it to its network unless that is internal.
+    /// Returns the entry for the BPF map if there is a link.
     async fn connect(
         &mut self,
-        around: &mut Surroundings<'_>,
+        around: &mut GatewayContext<'_>,
         bridge: &Link,
         weave_bridge: &Link,
         devices: &[Link],
     ) -> Result<Option<(u32, Gateway)>> {
-        let Shared { nl, config, .. } = around.host;
+        let SharedHost { nl, config, .. } = around.host;
         self.filter_bridge(around, bridge).await?;
 
         let addresses = nl.addresses(bridge.index).await?;
@@ -165,7 +171,11 @@ impl Gateways {
         Ok(gateway.map(|gateway| (id(entry), gateway)))
     }
 
-    async fn filter_bridge(&mut self, around: &mut Surroundings<'_>, bridge: &Link) -> Result<()> {
+    async fn filter_bridge(
+        &mut self,
+        around: &mut GatewayContext<'_>,
+        bridge: &Link,
+    ) -> Result<()> {
         self.filter(around, bridge, &[Hook::Gate, Hook::FromGateway])
             .await
     }
@@ -173,7 +183,7 @@ impl Gateways {
     /// Attaches programs to a device, unless it has those of this daemon.
     async fn filter(
         &mut self,
-        around: &mut Surroundings<'_>,
+        around: &mut GatewayContext<'_>,
         device: &Link,
         hooks: &[Hook],
     ) -> Result<()> {
@@ -196,8 +206,9 @@ impl Gateways {
         Ok(())
     }
 
-    /// Updates the [routes](routes) after a change of the ports, or of the addresses of the weave bridge.
-    pub(crate) async fn route(&mut self, host: &Shared) -> Result<()> {
+    /// Updates the [routes](routes) after a change of the ports, or of the addresses of the weave
+    /// bridge.
+    pub(crate) async fn route(&mut self, host: &SharedHost) -> Result<()> {
         if self.bridges.is_empty() && self.is_unrouted {
             return Ok(());
         }
@@ -246,11 +257,14 @@ impl Gateways {
 }
 
 /// Returns the network whose gateway has one of these addresses, unless it is blocked.
-fn network_with_gateway<'a>(networks: &'a Networks, addresses: &[Cidr]) -> Option<&'a Entry> {
+fn network_with_gateway<'a>(
+    networks: &'a Networks,
+    addresses: &[Cidr],
+) -> Option<&'a NetworkEntry> {
     addresses.iter().find_map(|address| {
         let entry = networks.at(address.ip())?;
         let is_gateway = entry.network.gateway_address() == Some(*address);
 
-        (is_gateway && entry.state != State::Blocked).then_some(entry)
+        (is_gateway && entry.state != NetworkStanding::Blocked).then_some(entry)
     })
 }

@@ -1,6 +1,7 @@
 //! Handle through which other tasks use the host.
 //!
-//! Most methods of `HostHandle` queue a command for the worker and wait for its answer. The handle also holds the state that all tasks of the host share.
+//! Most methods of `HostHandle` queue a command for the worker and wait for its answer. The handle
+//! also holds the state that all tasks of the host share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +14,7 @@ use weave_linux::firewall::refused;
 use weave_linux::gateway::Use;
 use weave_linux::link::Link;
 use weave_linux::{Netlink, ipv6, overlap, time_limit};
-use weave_node::{Detail, NodeReport, RequestError};
+use weave_node::{NodeReport, ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::allowed::AllowedAddresses;
@@ -21,9 +22,9 @@ use weave_types::allowed::AllowedAddresses;
 use crate::exposure::Exposure;
 use crate::firewall::Firewall;
 use crate::host_resolver::{self, HostResolver};
-use crate::multicast::Listeners;
-use crate::policy::Kernel;
-use crate::worker::Command;
+use crate::multicast::MulticastListeners;
+use crate::policy::KernelPolicy;
+use crate::worker::WorkerCommand;
 use crate::{Config, PendingInterface, RepairLog, TrafficRules};
 
 /// Time for which a report waits for each task of the host. It then leaves out that task's part.
@@ -31,10 +32,10 @@ const REPORT_LIMIT: Duration = Duration::from_secs(10);
 
 /// Handle of the host. Cheap to clone.
 #[derive(Clone)]
-pub struct HostHandle(pub(crate) Arc<Shared>);
+pub struct HostHandle(pub(crate) Arc<SharedHost>);
 
 /// State shared by all tasks of the host. Each field is constant or guards its own state.
-pub(crate) struct Shared {
+pub(crate) struct SharedHost {
     pub(crate) config: Config,
     /// Whether BPF programs check the frames at the ports of containers.
     pub(crate) has_port_programs: bool,
@@ -44,28 +45,28 @@ pub(crate) struct Shared {
     pub(crate) firewall: Firewall,
     pub(crate) exposure: Exposure,
     pub(crate) resolver: HostResolver,
-    pub(crate) policy: Kernel,
+    pub(crate) policy: KernelPolicy,
     /// Multicast groups for the worker to write.
-    pub(crate) listeners: watch::Sender<Listeners>,
+    pub(crate) listeners: watch::Sender<MulticastListeners>,
     /// Addresses that each host may use; `None` without host keys.
     pub(crate) allowed: watch::Sender<Option<Arc<AllowedAddresses>>>,
     /// Tells the task for multicast that an interface has changed.
     pub(crate) links_changed: Notify,
-    pub(crate) commands: mpsc::UnboundedSender<Command>,
+    pub(crate) commands: mpsc::UnboundedSender<WorkerCommand>,
     /// Number of commands that the worker has not taken yet.
     pub(crate) backlog: AtomicUsize,
 }
 
-impl Shared {
+impl SharedHost {
     /// Queues a command for the worker. Does nothing after it has ended.
-    pub(crate) fn send(&self, command: Command) {
+    pub(crate) fn send(&self, command: WorkerCommand) {
         self.backlog.fetch_add(1, Ordering::Relaxed);
         let _ = self.commands.send(command);
     }
 
     pub(crate) async fn ask<T>(
         &self,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+        command: impl FnOnce(oneshot::Sender<T>) -> WorkerCommand,
     ) -> Result<T, RequestError> {
         let (answer, result) = oneshot::channel();
         self.send(command(answer));
@@ -85,7 +86,8 @@ impl HostHandle {
         &self.0.config
     }
 
-    /// Returns whether the host can show a substitute in place of a container's MAC address, even without named networks.
+    /// Returns whether the host can show a substitute in place of a container's MAC address, even
+    /// without named networks.
     #[must_use]
     pub fn can_substitute_macs(&self) -> bool {
         self.0.has_port_programs
@@ -117,17 +119,17 @@ impl HostHandle {
 
     /// Returns network policy as the kernel has it.
     #[must_use]
-    pub fn policy(&self) -> &Kernel {
+    pub fn policy(&self) -> &KernelPolicy {
         &self.0.policy
     }
 
-    /// Waits until the host has handled all changes of interfaces and addresses that were made before the call. The node
-    /// learns of them before any later request.
+    /// Waits until the host has handled all changes of interfaces and addresses that were made
+    /// before the call. The node learns of them before any later request.
     ///
     /// # Errors
     /// Fails if the daemon stops.
     pub async fn settle(&self) -> Result<(), RequestError> {
-        self.0.ask(Command::Settle).await
+        self.0.ask(WorkerCommand::Settle).await
     }
 
     /// Checks that containers of this host can be on a named network.
@@ -135,7 +137,7 @@ impl HostHandle {
     /// # Errors
     /// Fails if the host has no BPF, or the daemon stops.
     pub async fn check_isolation(&self) -> Result<(), RequestError> {
-        let checked = self.0.ask(Command::CheckIsolation).await?;
+        let checked = self.0.ask(WorkerCommand::CheckIsolation).await?;
 
         checked.map_err(|why| {
             RequestError::BadRequest(format!(
@@ -149,12 +151,12 @@ impl HostHandle {
     /// # Errors
     /// Fails if the kernel refuses, or the daemon stops.
     pub async fn give_up_lease(&self) -> Result<(), RequestError> {
-        let done = self.0.ask(Command::GiveUpLease).await?;
+        let done = self.0.ask(WorkerCommand::GiveUpLease).await?;
         done.map_err(|error| RequestError::Internal(format!("{error:#}")))
     }
 
-    /// Applies source validation and the isolation of networks to the port of a container, as its alias describes it, and
-    /// tells the node of the port.
+    /// Applies source validation and the isolation of networks to the port of a container, as its
+    /// alias describes it, and tells the node of the port.
     ///
     /// # Errors
     /// Fails if this host cannot isolate the port's networks, or if the daemon stops.
@@ -164,7 +166,7 @@ impl HostHandle {
 
         let hold = self
             .0
-            .ask(|answer| Command::Admit(Box::new(port), answer))
+            .ask(|answer| WorkerCommand::Admit(Box::new(port), answer))
             .await?;
         let hold = hold.map_err(|error| {
             RequestError::Internal(format!(
@@ -175,7 +177,7 @@ impl HostHandle {
         self.0.node.started().await?;
         let isolated = self
             .0
-            .ask(|answer| Command::Isolate(ifindex, answer))
+            .ask(|answer| WorkerCommand::Isolate(ifindex, answer))
             .await?;
         isolated.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
 
@@ -183,8 +185,8 @@ impl HostHandle {
         Ok(hold)
     }
 
-    /// Makes Docker's bridge with this address the gateway of its named network, and closes it to the interfaces that Docker
-    /// puts there. Returns the bridge.
+    /// Makes Docker's bridge with this address the gateway of its named network, and closes it to
+    /// the interfaces that Docker puts there. Returns the bridge.
     ///
     /// # Errors
     /// Fails if there is no such bridge, the kernel or the firewall refuses, or the daemon stops.
@@ -193,7 +195,7 @@ impl HostHandle {
 
         let opened = self
             .0
-            .ask(|answer| Command::OpenGateway(gateway, answer))
+            .ask(|answer| WorkerCommand::OpenGateway(gateway, answer))
             .await?;
         let bridge = opened.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
 
@@ -203,7 +205,8 @@ impl HostHandle {
         Ok(bridge)
     }
 
-    /// Tells the node of the other interfaces of the container behind a port, including those that it is about to get.
+    /// Tells the node of the other interfaces of the container behind a port, including those that
+    /// it is about to get.
     ///
     /// # Errors
     /// Fails if the kernel refuses, or the daemon stops.
@@ -214,7 +217,7 @@ impl HostHandle {
     ) -> Result<(), RequestError> {
         let adopted = self
             .0
-            .ask(|answer| Command::AdoptSecondary(Box::new(port), pending, answer))
+            .ask(|answer| WorkerCommand::AdoptSecondary(Box::new(port), pending, answer))
             .await?;
         adopted.map_err(RequestError::internal)
     }
@@ -226,7 +229,7 @@ impl HostHandle {
     pub async fn release_secondary_port(&self, port: Link) -> Result<(), RequestError> {
         let released = self
             .0
-            .ask(|answer| Command::ReleaseSecondary(Box::new(port), answer))
+            .ask(|answer| WorkerCommand::ReleaseSecondary(Box::new(port), answer))
             .await?;
         released.map_err(RequestError::internal)
     }
@@ -246,15 +249,16 @@ impl HostHandle {
     /// Gives the bridge addresses for a use (`weave expose`).
     ///
     /// # Errors
-    /// Fails if an address would cut this host off from a peer or have the rights of a container that has ended, or if the
-    /// kernel or the disk refuses the change, which is then undone.
+    /// Fails if an address would cut this host off from a peer or have the rights of a container
+    /// that has ended, or if the kernel or the disk refuses the change, which is then undone.
     pub async fn expose(
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
         masquerade: Masquerade,
     ) -> Result<(), RequestError> {
-        // Check only new addresses. Every container asks for its gateway again, and that must not cost a whole report.
+        // Check only new addresses. Every container asks for its gateway again, and that must not
+        // cost a whole report.
         let present = self.addresses(Use::Service);
         let new: Vec<_> = cidrs
             .iter()
@@ -283,7 +287,7 @@ impl HostHandle {
         let peers = self
             .0
             .node
-            .report(Detail::All)
+            .report(ReportDetail::All)
             .await?
             .report
             .peer_addresses();
@@ -326,7 +330,8 @@ impl HostHandle {
         Ok(())
     }
 
-    /// Makes systemd-resolved ask WeaveDNS at one of these exposed addresses, until they are hidden.
+    /// Makes systemd-resolved ask WeaveDNS at one of these exposed addresses, until they are
+    /// hidden.
     ///
     /// # Errors
     /// Fails if WeaveDNS doesn't listen there, or the disk or systemd-resolved refuses.
@@ -360,7 +365,7 @@ impl HostHandle {
 
         let asked = self
             .0
-            .ask(|answer| Command::Report(Arc::clone(&report), answer));
+            .ask(|answer| WorkerCommand::Report(Arc::clone(&report), answer));
         let mut report = match time_limit::within(REPORT_LIMIT, "the kernel", asked).await {
             Ok(complete) => complete?,
             Err(_) => Report {

@@ -1,4 +1,5 @@
-//! Keeps systemd-resolved asking WeaveDNS for the names of containers, while an address is exposed with `--with-dns`.
+//! Keeps systemd-resolved asking WeaveDNS for the names of containers, while an address is exposed
+//! with `--with-dns`.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -8,24 +9,24 @@ use anyhow::{Context as _, Result};
 use tokio::sync::Mutex;
 use weave_linux::resolved;
 
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 
 /// Interval at which a new bridge is noticed, and a failed change is repeated.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Settings that this daemon has given systemd-resolved, which keeps them through its own restarts.
 #[derive(Default)]
-pub(crate) struct HostResolver(Mutex<Option<Route>>);
+pub(crate) struct HostResolver(Mutex<Option<ResolverRoute>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Route {
+struct ResolverRoute {
     /// Interface index of the bridge.
     bridge: u32,
     server: Ipv4Addr,
 }
 
 /// Restores the settings after a reboot, and whenever the bridge is new. Runs until aborted.
-pub(crate) async fn keep_updated(host: Arc<Shared>) {
+pub(crate) async fn keep_updated(host: Arc<SharedHost>) {
     let mut has_warned = false;
 
     loop {
@@ -45,12 +46,12 @@ pub(crate) async fn keep_updated(host: Arc<Shared>) {
 }
 
 /// Makes the settings follow the exposed addresses.
-pub(crate) async fn update(host: &Shared) -> Result<()> {
+pub(crate) async fn update(host: &SharedHost) -> Result<()> {
     let mut applied = host.resolver.0.lock().await;
     let options = &host.config.options;
 
     let wanted = match host.exposure.dns_address() {
-        Some(server) => Some(Route {
+        Some(server) => Some(ResolverRoute {
             bridge: host.nl.link(&options.weave_bridge).await?.index,
             server,
         }),

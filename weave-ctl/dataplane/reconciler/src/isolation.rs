@@ -7,15 +7,15 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use weave_node::policy::PortInfo;
 use weave_overlay::fastdp::networks::{entries, memberships, subnets};
-use weave_types::network::{Entry, Networks};
+use weave_types::network::{NetworkEntry, Networks};
 
 use crate::Config;
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::overlays::Overlays;
-use crate::worker::Command;
+use crate::worker::WorkerCommand;
 
 /// Tells the worker of each change of the node's networks, once their table is complete.
-pub(crate) async fn follow(host: Arc<Shared>) {
+pub(crate) async fn follow(host: Arc<SharedHost>) {
     let mut changes = host.node.network_changes();
     changes.mark_changed();
     if host.node.started().await.is_err() {
@@ -23,17 +23,19 @@ pub(crate) async fn follow(host: Arc<Shared>) {
     }
 
     while changes.changed().await.is_ok() {
-        host.send(Command::Networks);
+        host.send(WorkerCommand::Networks);
     }
 }
 
 /// Networks and ports as the programs have to know them.
 #[derive(Default)]
 pub(crate) struct Isolation {
-    /// `None` until the node's table is complete. Until then the maps stay as an earlier daemon has left them.
+    /// `None` until the node's table is complete. Until then the maps stay as an earlier daemon has
+    /// left them.
     networks: Option<Arc<Networks>>,
-    /// Networks of an earlier daemon that still have ports here although the node doesn't know them, as after a loss of data.
-    forgotten: Vec<Entry>,
+    /// Networks of an earlier daemon that still have ports here although the node doesn't know
+    /// them, as after a loss of data.
+    forgotten: Vec<NetworkEntry>,
     /// Whether the maps have `networks`.
     is_written: bool,
     /// Interface index of the bridge.
@@ -50,7 +52,7 @@ fn addresses(port: &PortInfo) -> &[IpAddr] {
 
 impl Isolation {
     /// Applies the node's current table, which must be complete.
-    pub(crate) fn refresh(&mut self, host: &Shared, overlays: &mut Overlays) -> Result<()> {
+    pub(crate) fn refresh(&mut self, host: &SharedHost, overlays: &mut Overlays) -> Result<()> {
         if self.networks.is_none()
             && let Ok(datapath) = overlays.port_programs()
         {
@@ -66,7 +68,8 @@ impl Isolation {
         self.write(&host.config, overlays)
     }
 
-    /// Adds the forgotten networks to the node's table. Each ends when the node knows its subnet, or with its last port.
+    /// Adds the forgotten networks to the node's table. Each ends when the node knows its subnet,
+    /// or with its last port.
     fn with_forgotten(&mut self, known: Arc<Networks>) -> Arc<Networks> {
         self.forgotten.retain(|entry| {
             let range = entry.network.subnet.range();
@@ -123,10 +126,11 @@ impl Isolation {
         self.ports.remove(&ifindex);
     }
 
-    /// Makes sure that the maps have the node's current table and this port. The faults of other ports do not count.
+    /// Makes sure that the maps have the node's current table and this port. The faults of other
+    /// ports do not count.
     pub(crate) fn confirm(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         ifindex: u32,
     ) -> Result<()> {
@@ -200,14 +204,14 @@ impl Isolation {
 mod tests {
     use std::collections::BTreeSet;
 
-    use weave_node::policy::Sender;
-    use weave_types::network::{Network, State};
+    use weave_node::policy::SenderAddresses;
+    use weave_types::network::{Network, NetworkStanding};
     use weave_types::sources::Sources;
 
     use super::*;
 
     fn port(addresses: &[&str]) -> PortInfo {
-        let sender = Sender {
+        let sender = SenderAddresses {
             chosen_mac: None,
             mac: [2, 0, 0, 0, 0, 7],
             addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
@@ -223,14 +227,14 @@ mod tests {
     fn one_address_on_a_named_network_needs_isolation() {
         let on_both = port(&["10.32.0.1", "10.40.0.1"]);
         assert_eq!(Isolation::default().is_needed_for(&on_both), None);
-        let shop = Entry {
+        let shop = NetworkEntry {
             network: Network {
                 name: "shop".parse().unwrap(),
                 subnet: "10.40.0.0/22".parse().unwrap(),
                 internal: false,
                 gateway: None,
             },
-            state: State::Active,
+            state: NetworkStanding::Active,
             created: 0,
             users: Vec::new(),
             local: BTreeSet::new(),

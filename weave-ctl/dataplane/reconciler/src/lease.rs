@@ -1,6 +1,7 @@
-//! Keeps an ephemeral host from using addresses that may belong to others (control.md 1.22). The BPF programs stop all its
-//! frames at the end of the lease, with or without a daemon. The daemon also closes the ports of the containers, and takes
-//! the host's own addresses from the bridge. A restored host that is on hold is treated the same (control.md 8.8).
+//! Keeps an ephemeral host from using addresses that may belong to others (control.md 1.22). The
+//! BPF programs stop all its frames at the end of the lease, with or without a daemon. The daemon
+//! also closes the ports of the containers, and takes the host's own addresses from the bridge. A
+//! restored host that is on hold is treated the same (control.md 8.8).
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ pub(crate) struct LeaseGuard {
     is_given_up: bool,
 }
 
-/// Returns the end of the lease that an earlier daemon has left in the kernel, as a time since boot.
+/// Returns the end of the lease that an earlier daemon has left in the kernel, as a time since
+/// boot.
 pub(crate) fn inherited(overlays: &mut Overlays) -> Option<Duration> {
     overlays.port_programs().ok()?.maps().lease_end().ok()?
 }

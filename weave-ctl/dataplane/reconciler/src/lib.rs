@@ -1,5 +1,6 @@
-//! The host's side of weave: devices, BPF programs, IPsec states and firewall rules. Tasks of this crate make the kernel
-//! follow the commands of the node, tell the node what changes on the host, and repair what other programs break.
+//! The host's side of weave: devices, BPF programs, IPsec states and firewall rules. Tasks of this
+//! crate make the kernel follow the commands of the node, tell the node what changes on the host,
+//! and repair what other programs break.
 //!
 //! | task | waits for | does |
 //! |---|---|---|
@@ -44,8 +45,8 @@ pub use firewall::traffic_rules::TrafficRules;
 pub use handle::{HostHandle, PortHold};
 pub use repairs::{RepairLog, Repairs};
 pub use secondary::PendingInterface;
-pub use start::{Guarded, Prepared, Running};
-use weave_linux::firewall::Traffic;
+pub use start::{GuardedHost, PreparedHost, RunningHost};
+use weave_linux::firewall::AcceptedTraffic;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
@@ -68,23 +69,25 @@ pub struct Config {
     pub range: Option<Cidr>,
     /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
     pub ipv6: Option<Ipv6Range>,
-    /// Container traffic that the host's firewall must let pass, as far as the options determine it.
-    pub traffic: Traffic,
-    /// Port of WeaveDNS to which queries for port 53 are redirected; `None` if it needs no such rules.
+    /// Container traffic that the host's firewall must let pass, as far as the options determine
+    /// it.
+    pub traffic: AcceptedTraffic,
+    /// Port of WeaveDNS to which queries for port 53 are redirected; `None` if it needs no such
+    /// rules.
     pub dns_redirect: Option<u16>,
     /// Unprivileged user who occupies sleeve's UDP port.
     pub udp_port_user: Option<u32>,
     /// Whether traffic between hosts is encrypted.
     pub is_encrypted: bool,
     /// Settings of network policy.
-    pub policy: policy::Options,
+    pub policy: policy::HostPolicyOptions,
     /// Directories for state, runtime files and BPF pins.
     pub paths: Paths,
 }
 
 impl Config {
-    /// Returns the UDP port on which this host receives VXLAN. Only the device for that port floods frames of unknown
-    /// destination; otherwise they would be sent twice.
+    /// Returns the UDP port on which this host receives VXLAN. Only the device for that port floods
+    /// frames of unknown destination; otherwise they would be sent twice.
     fn vxlan_port(&self) -> u16 {
         self.options.port.wrapping_add(1)
     }

@@ -1,4 +1,5 @@
-//! The task that finds out to which multicast groups this host and its containers listen (docs/reference/traffic.md).
+//! The task that finds out to which multicast groups this host and its containers listen
+//! (docs/reference/traffic.md).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,30 +9,32 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use weave_linux::bridge::is_port;
 use weave_linux::link::Link;
-use weave_linux::listeners::{self, Reports};
-use weave_linux::namespaces::Finder;
+use weave_linux::listeners::{self, MulticastReports};
+use weave_linux::namespaces::NamespaceFinder;
 use weave_linux::{Mac, NetError, ticks};
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_node::multicast::Groups;
 
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::ports;
 
 /// Number of groups above which a container gets all.
 const MAX_GROUPS: usize = 256;
-/// Number of times that a container is read within [`REREAD`]. It then gets all groups, so that its changes cause no gossip.
+/// Number of times that a container is read within [`REREAD`]. It then gets all groups, so that its
+/// changes cause no gossip.
 const MAX_READINGS: u32 = 200;
 /// Interval at which all containers are read, for changes that cause no message.
 const REREAD: Duration = Duration::from_secs(60);
-/// Delay after which a new container is read again, when its runtime has finished; also the delay after an error.
+/// Delay after which a new container is read again, when its runtime has finished; also the delay
+/// after an error.
 const SOON: Duration = Duration::from_secs(5);
-/// Shortest and longest pause after a reading. Between them it is four times as long as the reading, which limits the
-/// work that a container can cause.
+/// Shortest and longest pause after a reading. Between them it is four times as long as the
+/// reading, which limits the work that a container can cause.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
 /// Groups that the BPF programs let pass. Ports and neighbours that are not listed get all.
 #[derive(Clone, Default)]
-pub(crate) struct Listeners {
+pub(crate) struct MulticastListeners {
     /// By interface index.
     pub(crate) ports: BTreeMap<u32, Groups>,
     /// By short ID.
@@ -39,7 +42,7 @@ pub(crate) struct Listeners {
 }
 
 /// Port of a container as it was read.
-struct Port {
+struct MulticastPort {
     link: Link,
     /// Source address of its messages; `None` if it may use any.
     mac: Option<Mac>,
@@ -53,9 +56,10 @@ struct Port {
     groups: Option<Groups>,
 }
 
-impl Port {
-    fn new(host: &Shared, link: Link) -> Self {
-        // A port that weave has not made, or that may send in the name of others, may also listen for them.
+impl MulticastPort {
+    fn new(host: &SharedHost, link: Link) -> Self {
+        // A port that weave has not made, or that may send in the name of others, may also listen
+        // for them.
         let mac = if is_port(&link.name) {
             ports::checked_mac(&host.config, &link)
         } else {
@@ -72,8 +76,9 @@ impl Port {
         }
     }
 
-    /// Returns the ID of the container's namespace, and the index of its interface there; `None` if it gets all groups.
-    fn followed_end(&self, host: &Shared) -> Option<(i32, u32)> {
+    /// Returns the ID of the container's namespace, and the index of its interface there; `None` if
+    /// it gets all groups.
+    fn followed_end(&self, host: &SharedHost) -> Option<(i32, u32)> {
         // A sandbox cannot send the messages that would tell of a change.
         if self.mac.is_none()
             || self.readings >= MAX_READINGS
@@ -87,23 +92,23 @@ impl Port {
 }
 
 /// Runs for ever.
-pub(crate) async fn follow(host: Arc<Shared>) {
+pub(crate) async fn follow(host: Arc<SharedHost>) {
     loop {
         let Err(error) = follow_bridge(&host).await;
         tracing::debug!(%error, "this host gets all multicast for now");
         host.listeners
             .send_modify(|listeners| listeners.ports.clear());
-        host.node.tell(Input::Groups(None)).await;
+        host.node.tell(NodeInput::Groups(None)).await;
         sleep(SOON).await;
     }
 }
 
 /// Runs until the bridge is gone.
-async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
+async fn follow_bridge(host: &SharedHost) -> Result<Infallible, NetError> {
     let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
-    let reports = Reports::open(host.nl.ns(), bridge.index).await?;
+    let reports = MulticastReports::open(host.nl.ns(), bridge.index).await?;
     let mut ports = BTreeMap::new();
-    let mut containers = Finder::default();
+    let mut containers = NamespaceFinder::default();
 
     loop {
         let began = Instant::now();
@@ -143,10 +148,10 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
 
 /// Reads the ports that are new, due or not current, and tells the node and the worker.
 async fn read(
-    host: &Shared,
+    host: &SharedHost,
     bridge: u32,
-    ports: &mut BTreeMap<u32, Port>,
-    containers: &mut Finder,
+    ports: &mut BTreeMap<u32, MulticastPort>,
+    containers: &mut NamespaceFinder,
 ) -> Result<(), NetError> {
     let mut links = host.nl.ports(bridge).await?;
     // The ports of the overlays are isolated.
@@ -155,7 +160,7 @@ async fn read(
     let mut earlier = std::mem::take(ports);
     for link in links {
         let known = earlier.remove(&link.index).filter(|port| port.link == link);
-        let mut port = known.unwrap_or_else(|| Port::new(host, link));
+        let mut port = known.unwrap_or_else(|| MulticastPort::new(host, link));
         if port.due <= Instant::now() {
             port.due = ticks::next(REREAD);
             port.is_current = false;
@@ -192,6 +197,6 @@ async fn read(
 
     host.listeners
         .send_modify(|listeners| listeners.ports = listed);
-    host.node.tell(Input::Groups(all)).await;
+    host.node.tell(NodeInput::Groups(all)).await;
     Ok(())
 }

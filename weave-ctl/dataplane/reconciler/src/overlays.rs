@@ -1,7 +1,8 @@
-//! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. An overlay is available
-//! if it can be started.
+//! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. An
+//! overlay is available if it can be started.
 //!
-//! `Overlays` holds each overlay, or the reason why it is missing. It passes tables and addresses on to them, and repairs their devices and programs when another process has changed them.
+//! `Overlays` holds each overlay, or the reason why it is missing. It passes tables and addresses
+//! on to them, and repairs their devices and programs when another process has changed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,25 +14,25 @@ use weave_linux::bridge::{self, PortFlags, TAP};
 use weave_linux::link::Link;
 use weave_linux::openvswitch::devices;
 use weave_linux::{Mac, NetError, Netlink, migration, unprivileged};
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_node_handle::NodeHandle;
-use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
+use weave_overlay::fastdp::attach::{self, AttachMode, Hook, PRIORITY};
 use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
 use weave_overlay::fastdp::networks;
 use weave_overlay::ovs::OpenVswitch;
 use weave_overlay::sleeve::FrameSource;
-use weave_overlay::sleeve::engine::{self, Engine};
+use weave_overlay::sleeve::engine::{self, SleeveEngine};
 use weave_paths::PathInput;
-use weave_paths::forwarding::Tables;
+use weave_paths::forwarding::ForwardingTables;
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::ShortId;
 
 use crate::devices::bridge_config;
 use crate::fast_path::{
-    ActiveBackend, FastPath, Start, load_without_forwarding, port_fault, receive_vxlan,
+    ActiveBackend, FastPath, FastPathStarter, load_without_forwarding, port_fault, receive_vxlan,
 };
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::{Config, Repairs};
 
 /// Maximum number of sleeve threads. More gain nothing, as each flow stays on one thread.
@@ -39,14 +40,14 @@ const MAX_WORKERS: usize = 8;
 
 /// Threads between the TAP device and UDP, which the daemon's loop shares with the worker.
 #[derive(Clone)]
-pub(crate) struct Sleeve(Arc<RwLock<Engine>>);
+pub(crate) struct SharedSleeve(Arc<RwLock<SleeveEngine>>);
 
-impl Sleeve {
-    pub(crate) fn engine(&self) -> RwLockReadGuard<'_, Engine> {
+impl SharedSleeve {
+    pub(crate) fn engine(&self) -> RwLockReadGuard<'_, SleeveEngine> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn engine_mut(&self) -> RwLockWriteGuard<'_, Engine> {
+    fn engine_mut(&self) -> RwLockWriteGuard<'_, SleeveEngine> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -55,12 +56,13 @@ impl Sleeve {
 pub(crate) struct Overlays {
     /// BPF programs or Open vSwitch.
     pub(crate) fastdp: FastPath,
-    pub(crate) sleeve: Result<Sleeve, String>,
-    /// Programs that only keep networks apart, if the fast path has none; `None` until there is a named network.
+    pub(crate) sleeve: Result<SharedSleeve, String>,
+    /// Programs that only keep networks apart, if the fast path has none; `None` until there is a
+    /// named network.
     standalone: Option<Result<Datapath, String>>,
     short_id: ShortId,
     /// Latest forwarding tables of the fast path.
-    tables: Option<Tables>,
+    tables: Option<ForwardingTables>,
 }
 
 /// Finds an interface by index.
@@ -69,7 +71,8 @@ fn find(links: &[Link], index: u32) -> Option<&Link> {
 }
 
 impl Overlays {
-    /// Creates the bridge, removes the interfaces and rules of Weave Net 2, and starts both overlays.
+    /// Creates the bridge, removes the interfaces and rules of Weave Net 2, and starts both
+    /// overlays.
     ///
     /// # Errors
     /// Fails if no overlay is available, or if the back end that `--datapath` names does not work.
@@ -90,7 +93,7 @@ impl Overlays {
             Err(error) => tracing::warn!(%error, "interfaces of Weave Net 2 may remain"),
         }
 
-        let start = Start {
+        let start = FastPathStarter {
             config,
             nl,
             bridge: &bridge,
@@ -147,7 +150,7 @@ impl Overlays {
     }
 
     /// Returns the threads of sleeve, if this host has them.
-    pub(crate) fn engine(&self) -> Option<RwLockReadGuard<'_, Engine>> {
+    pub(crate) fn engine(&self) -> Option<RwLockReadGuard<'_, SleeveEngine>> {
         Some(self.sleeve.as_ref().ok()?.engine())
     }
 
@@ -161,14 +164,16 @@ impl Overlays {
         self.fastdp.as_mut().ok()?.programs_mut()
     }
 
-    /// Loads programs for the ports of containers, unless the fast path has them. This is tried once.
+    /// Loads programs for the ports of containers, unless the fast path has them. This is tried
+    /// once.
     pub(crate) fn load_port_programs(&mut self, config: &Config) {
         if self.programs().is_none() && self.standalone.is_none() {
             self.standalone = Some(load_without_forwarding(config));
         }
     }
 
-    /// Returns the programs for the ports of containers, with or without a fast path, or the reason why there are none.
+    /// Returns the programs for the ports of containers, with or without a fast path, or the reason
+    /// why there are none.
     pub(crate) fn port_programs(&mut self) -> Result<&mut Datapath, &str> {
         match &mut self.standalone {
             Some(Ok(datapath)) => Ok(datapath),
@@ -211,7 +216,7 @@ impl Overlays {
     }
 
     /// Makes the fast path forward by these tables.
-    pub(crate) fn set_tables(&mut self, tables: Tables) -> anyhow::Result<()> {
+    pub(crate) fn set_tables(&mut self, tables: ForwardingTables) -> anyhow::Result<()> {
         // Most changes of the topology leave this host's tables as they are.
         if self.tables.as_ref() == Some(&tables) {
             return Ok(());
@@ -225,7 +230,8 @@ impl Overlays {
         Ok(())
     }
 
-    /// Sets the addresses that each host may use, if BPF programs forward the frames. Otherwise sleeve checks them.
+    /// Sets the addresses that each host may use, if BPF programs forward the frames. Otherwise
+    /// sleeve checks them.
     pub(crate) fn set_allowed(
         &mut self,
         allowed: Option<Arc<AllowedAddresses>>,
@@ -246,8 +252,8 @@ impl Overlays {
             .map_or(Ok(()), |tables| self.set_tables(tables))
     }
 
-    /// Sets the MAC addresses of this host's containers, which no other peer may claim. `by_address` also has those
-    /// that are not protected.
+    /// Sets the MAC addresses of this host's containers, which no other peer may claim.
+    /// `by_address` also has those that are not protected.
     pub(crate) fn set_container_macs(
         &mut self,
         macs: BTreeSet<Mac>,
@@ -262,7 +268,8 @@ impl Overlays {
         }
     }
 
-    /// Restores entries of the BPF maps that another program has changed, and replaces one port's clsact filter by a link.
+    /// Restores entries of the BPF maps that another program has changed, and replaces one port's
+    /// clsact filter by a link.
     pub(crate) fn check_maps(&mut self, now: Now) {
         let Ok(datapath) = self.port_programs() else {
             return;
@@ -279,7 +286,11 @@ impl Overlays {
     }
 
     /// Creates the VXLAN device that receives on a UDP port, if missing (wire.md 8.2).
-    pub(crate) async fn ensure_vxlan(&mut self, host: &Shared, port: u16) -> anyhow::Result<()> {
+    pub(crate) async fn ensure_vxlan(
+        &mut self,
+        host: &SharedHost,
+        port: u16,
+    ) -> anyhow::Result<()> {
         if let Ok(backend) = &mut self.fastdp
             && !backend.vxlans().contains_key(&port)
         {
@@ -289,7 +300,8 @@ impl Overlays {
         Ok(())
     }
 
-    /// Lets NAT-T arrive at sleeve's port, in the family of `local`, or returns the reason why it cannot.
+    /// Lets NAT-T arrive at sleeve's port, in the family of `local`, or returns the reason why it
+    /// cannot.
     pub(crate) fn receive_esp(&self, local: IpAddr) -> Result<(), String> {
         let sleeve = self.sleeve.as_ref().map_err(String::clone)?;
         sleeve
@@ -301,7 +313,7 @@ impl Overlays {
     /// Restores the VXLAN devices. Returns whether any was broken, and may have another index now.
     pub(crate) async fn repair_vxlans(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         bridge: &Link,
         links: &[Link],
         repairs: &mut Repairs,
@@ -345,8 +357,8 @@ impl Overlays {
         was_broken
     }
 
-    /// Keeps GSO packets out of the VXLAN devices while ESP carries frames for a peer whose short ID makes some kernels
-    /// drop them; see [`ShortId::PREFERRED`]. Such peers run Weave Net.
+    /// Keeps GSO packets out of the VXLAN devices while ESP carries frames for a peer whose short
+    /// ID makes some kernels drop them; see [`ShortId::PREFERRED`]. Such peers run Weave Net.
     pub(crate) async fn limit_gso(&self, nl: &Netlink, links: &[Link]) -> Result<(), NetError> {
         let (Some(backend), Some(tables)) = (self.backend(), &self.tables) else {
             return Ok(());
@@ -369,7 +381,7 @@ impl Overlays {
     /// Restores the TAP device of sleeve.
     pub(crate) async fn repair_tap(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         bridge: &Link,
         links: &[Link],
         repairs: &mut Repairs,
@@ -402,8 +414,9 @@ impl Overlays {
         repairs.add("overlay", format!("{TAP} {fault}"), result.await);
     }
 
-    /// Pins the maps again, and attaches the programs that another program has detached. Those of ports are many, so they are
-    /// checked only if `are_ports_due`, or if anything else has needed a repair.
+    /// Pins the maps again, and attaches the programs that another program has detached. Those of
+    /// ports are many, so they are checked only if `are_ports_due`, or if anything else has needed
+    /// a repair.
     pub(crate) async fn repair_programs(
         &mut self,
         nl: &Netlink,
@@ -428,7 +441,8 @@ impl Overlays {
                 break;
             }
 
-            let is_filter = hook == Hook::ToPort || (mode == Mode::Clsact && hook != Hook::Netkit);
+            let is_filter =
+                hook == Hook::ToPort || (mode == AttachMode::Clsact && hook != Hook::Netkit);
             let is_attached = if is_filter {
                 nl.has_filter(index, hook.direction(), PRIORITY).await.ok()
             } else {
@@ -457,7 +471,8 @@ impl Overlays {
     }
 }
 
-/// Formats an error with its causes on one line. Further lines, such as the verifier's log, go to the debug log.
+/// Formats an error with its causes on one line. Further lines, such as the verifier's log, go to
+/// the debug log.
 pub(super) fn one_line(error: &anyhow::Error) -> String {
     let mut causes = error.chain().map(ToString::to_string).peekable();
     let mut distinct = Vec::new();
@@ -485,7 +500,7 @@ async fn start_sleeve(
     bridge: &Link,
     fastdp: &mut FastPath,
     node: NodeHandle,
-) -> anyhow::Result<Sleeve> {
+) -> anyhow::Result<SharedSleeve> {
     let source = match fastdp {
         Ok(ActiveBackend::Ovs(_)) => FrameSource::Ovs,
         Ok(ActiveBackend::Bpf(_)) => FrameSource::Bpf,
@@ -496,14 +511,15 @@ async fn start_sleeve(
         .map_or(1, usize::from)
         .min(MAX_WORKERS);
 
-    // Sleeve also works over TCP, so a user who occupies its port costs only speed. The report names the conflict.
+    // Sleeve also works over TCP, so a user who occupies its port costs only speed. The report
+    // names the conflict.
     let (host, port) = match config.udp_port_user {
         Some(_) => (Some(std::net::Ipv4Addr::LOCALHOST.into()), 0),
         None => (config.options.host, config.options.port),
     };
 
     let for_demand = node.clone();
-    let engine = Engine::start(
+    let engine = SleeveEngine::start(
         engine::Config {
             own_name: config.name,
             port,
@@ -513,12 +529,14 @@ async fn start_sleeve(
             workers,
             copy_dscp: config.options.copy_dscp,
         },
-        Arc::new(move |conn, arrived| node.offer(Input::Path(PathInput::Sleeve(conn, arrived)))),
+        Arc::new(move |conn, arrived| {
+            node.offer(NodeInput::Path(PathInput::Sleeve(conn, arrived)))
+        }),
     )?;
 
-    engine.on_demand(move |peer| for_demand.offer(Input::Path(PathInput::Demand(peer))));
+    engine.on_demand(move |peer| for_demand.offer(NodeInput::Path(PathInput::Demand(peer))));
     add_tap_port(config, engine.ifindex(), fastdp, nl, bridge).await?;
-    Ok(Sleeve(Arc::new(RwLock::new(engine))))
+    Ok(SharedSleeve(Arc::new(RwLock::new(engine))))
 }
 
 /// Adds the TAP device of sleeve to the bridge, or to the datapath of Open vSwitch.

@@ -1,15 +1,18 @@
 //! Runs an asynchronous task on a thread of its own, where it may block.
 //!
-//! One blocked task can stop a whole Tokio runtime, however many threads that has: no other thread takes over the polling
-//! of timers and sockets, or the task that the blocked one has just woken (Tokio's issues 4730 and 4941).
+//! One blocked task can stop a whole Tokio runtime, however many threads that has: no other thread
+//! takes over the polling of timers and sockets, or the task that the blocked one has just woken
+//! (Tokio's issues 4730 and 4941).
 
 use anyhow::Context as _;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// Starts `task`, which uses the timers and sockets of the current runtime. Returns the receiver of its result.
+/// Starts `task`, which uses the timers and sockets of the current runtime. Returns the receiver of
+/// its result.
 ///
-/// Dropping the receiver cancels the task at its next `await`. If the task panics, the receiver gets an error.
+/// Dropping the receiver cancels the task at its next `await`. If the task panics, the receiver
+/// gets an error.
 pub(crate) fn spawn<T: Send + 'static>(
     name: &str,
     task: impl Future<Output = T> + Send + 'static,
@@ -18,7 +21,8 @@ pub(crate) fn spawn<T: Send + 'static>(
     let task = Box::pin(task);
     let cancellable = async move {
         tokio::select! {
-            // The runtime may have shut down since the cancellation, and its timers would then panic.
+            // The runtime may have shut down since the cancellation, and its timers would then
+            // panic.
             biased;
             () = sender.closed() => {}
             result = task => drop(sender.send(result)),

@@ -1,7 +1,9 @@
-//! Network policy in the kernel: a task writes the rules, ends connections that they forbid, and repairs what other
-//! programs change.
+//! Network policy in the kernel: a task writes the rules, ends connections that they forbid, and
+//! repairs what other programs change.
 //!
-//! The task takes snapshots from the node, compiles them for the BPF maps and for nftables, and reports whether they are in force. It also opens the addresses that WeaveDNS resolves for containers, and reads the samples of denied packets.
+//! The task takes snapshots from the node, compiles them for the BPF maps and for nftables, and
+//! reports whether they are in force. It also opens the addresses that WeaveDNS resolves for
+//! containers, and reads the samples of denied packets.
 
 mod connections;
 mod denials;
@@ -20,26 +22,28 @@ use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::block_in_place;
 use weave_api_types::v1::policy::ConnectionVerdict;
 use weave_common::policy::{PortRules, Settings, Verdict};
-use weave_dns_server::server::Handle as Dns;
+use weave_dns_server::server::DnsServerHandle as Dns;
 use weave_linux::link::Link;
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_linux::{NetError, Netlink, bridge, expose};
-use weave_node::policy::{Enforcement, InheritedRules, PolicyInput, PolicyOutput, Snapshot};
-use weave_node::{Input, RequestError};
+use weave_node::policy::{
+    EnforcementResult, InheritedRules, PolicyInput, PolicyOutput, PolicySnapshot,
+};
+use weave_node::{NodeInput, RequestError};
 use weave_overlay::fastdp::attach::Hook;
 use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::{Enforcer, Exit, FilteredPort, pins};
-use weave_policy::compile::{Compiler, Tables};
-use weave_policy::explain::{self, Forwarded, Probe};
+use weave_policy::compile::{PolicyCompiler, PolicyTables};
+use weave_policy::explain::{self, ConnectionProbe, ForwardedConnection};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 
 use crate::Config;
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::overlays::one_line;
 use denials::RecentDenials;
-use guards::Guards;
-use marks::Marks;
+use guards::ContainerGuards;
+use marks::RestrictedMarks;
 pub(crate) use marks::close_if_rules_are_lost;
 pub use names::without_this_host;
 use routed::RoutedRules;
@@ -68,7 +72,7 @@ pub fn inherited_rules(bpf_dir: &Path) -> Option<InheritedRules> {
 
 /// Options of network policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
+pub struct HostPolicyOptions {
     /// Directory whose documents this host publishes.
     pub dir: PathBuf,
     /// Multicast needs no rule (control.md 6.7).
@@ -81,8 +85,8 @@ pub struct Options {
 pub type Enforced = watch::Sender<Option<Arc<World>>>;
 
 /// Network policy as the kernel has it.
-pub struct Kernel {
-    state: Mutex<State>,
+pub struct KernelPolicy {
+    state: Mutex<EnforcementState>,
     enforced: Enforced,
     /// Queue of the task. The node has at most one snapshot in it.
     commands: (
@@ -96,27 +100,28 @@ pub struct Kernel {
 }
 
 #[derive(Default)]
-struct State {
+struct EnforcementState {
     bpf_dir: PathBuf,
     max_flows: u32,
     bridge: String,
     allow_multicast: bool,
-    /// Whether the BPF programs judge packets after their translation, as in Kubernetes. Otherwise nftables does that.
+    /// Whether the BPF programs judge packets after their translation, as in Kubernetes. Otherwise
+    /// nftables does that.
     after_nat: bool,
     routed: RoutedRules,
-    guards: Guards,
-    marks: Marks,
+    guards: ContainerGuards,
+    marks: RestrictedMarks,
     /// `None` if WeaveDNS is off.
     dns: Option<Dns>,
     /// `None` until the first policy.
     enforcer: Option<Enforcer>,
     /// Programs that were loaded for the first policy in advance.
     preloaded: Option<Enforcer>,
-    compiler: Compiler,
+    compiler: PolicyCompiler,
     /// Input and output of the latest compilation that reached the kernel.
     world: Arc<World>,
     ports: BTreeMap<u32, FilteredPort>,
-    tables: Tables,
+    tables: PolicyTables,
     /// Flags in the kernel; `None` if the maps have to be written in any case.
     flags: Option<u32>,
     recent: RecentDenials,
@@ -124,7 +129,7 @@ struct State {
 }
 
 /// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
-pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
+pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
     let kernel = &host.policy;
 
     // The queue can be unbounded, because WeaveDNS sends only one request per container at a time.
@@ -155,7 +160,7 @@ pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
                     PolicyOutput::Enforce(snapshot) => {
                         let result = kernel.enforce(&host, snapshot).await;
                         is_enabled = result.is_enabled;
-                        host.node.tell(Input::Policy(PolicyInput::Enforced(result))).await;
+                        host.node.tell(NodeInput::Policy(PolicyInput::Enforced(result))).await;
                     }
                 }
                 None
@@ -187,22 +192,22 @@ pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
         if let Some(fault) = fault {
             host.repairs.add("policy", fault, Ok::<_, NetError>(()));
             host.node
-                .tell(Input::Policy(PolicyInput::KernelChanged))
+                .tell(NodeInput::Policy(PolicyInput::KernelChanged))
                 .await;
         }
     }
 }
 
-impl Kernel {
+impl KernelPolicy {
     pub(crate) fn new(config: &Config) -> Self {
-        let state = State {
+        let state = EnforcementState {
             bpf_dir: config.paths.bpf_dir.clone(),
             max_flows: config.options.max_flows,
             bridge: config.options.weave_bridge.clone(),
             allow_multicast: config.policy.allow_multicast,
             after_nat: config.policy.kubernetes,
             routed: RoutedRules::new(config.policy.kubernetes),
-            ..State::default()
+            ..EnforcementState::default()
         };
 
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -224,7 +229,8 @@ impl Kernel {
             .is_none_or(|world| world.has_rules())
     }
 
-    /// Asks the task to load the programs now, so that the first container with rules need not wait for the kernel's verifier.
+    /// Asks the task to load the programs now, so that the first container with rules need not wait
+    /// for the kernel's verifier.
     pub fn preload(&self) {
         self.preload.notify_one();
     }
@@ -237,7 +243,7 @@ impl Kernel {
             .and_then(|world| world.ports.get(&link.index));
         match port.and_then(|port| port.workload.as_ref()) {
             Some(workload) => workload.egress.is_some(),
-            None => link.marks.contains(&Mark::Restricted),
+            None => link.marks.contains(&DeviceMark::Restricted),
         }
     }
 
@@ -250,7 +256,7 @@ impl Kernel {
         let _ = self.commands.0.send(command);
     }
 
-    async fn enforce(&self, host: &Shared, snapshot: Snapshot) -> Enforcement {
+    async fn enforce(&self, host: &SharedHost, snapshot: PolicySnapshot) -> EnforcementResult {
         let world = snapshot.world;
 
         let ports: BTreeMap<_, _> = snapshot
@@ -279,16 +285,16 @@ impl Kernel {
         }
 
         match enforced {
-            Ok(failed_ports) => Enforcement {
+            Ok(failed_ports) => EnforcementResult {
                 is_enabled: world.has_rules(),
                 failure: None,
                 failed_ports,
                 too_large: state.tables.too_large.iter().copied().collect(),
             },
-            Err(error) => Enforcement {
+            Err(error) => EnforcementResult {
                 is_enabled: pins::is_enabled(&state.bpf_dir),
                 failure: Some(one_line(&error)),
-                ..Enforcement::default()
+                ..EnforcementResult::default()
             },
         }
     }
@@ -302,10 +308,10 @@ impl Kernel {
         world: &World,
         networks: &weave_types::network::Networks,
         question: (&str, &str, Port),
-        forwarded: &[Forwarded],
+        forwarded: &[ForwardedConnection],
     ) -> Result<ConnectionVerdict, RequestError> {
         let mut state = self.state.lock().await;
-        let ask = |probe: &Probe| match &mut state.enforcer {
+        let ask = |probe: &ConnectionProbe| match &mut state.enforcer {
             Some(enforcer) => enforcer
                 .test(probe.direction, &probe.into())
                 .map_err(|error| one_line(&error)),
@@ -338,7 +344,7 @@ async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
         .collect())
 }
 
-impl State {
+impl EnforcementState {
     fn load(&self) -> anyhow::Result<Enforcer> {
         let host_nat = if self.after_nat {
             HostNat::On
@@ -349,7 +355,8 @@ impl State {
         block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat, self.max_flows))
     }
 
-    /// Loads the programs, if this host uses BPF. After a failure the first policy tries again, and reports it.
+    /// Loads the programs, if this host uses BPF. After a failure the first policy tries again, and
+    /// reports it.
     fn preload(&mut self) {
         if self.enforcer.is_none() && self.preloaded.is_none() && pins::dir(&self.bpf_dir).exists()
         {
@@ -360,11 +367,12 @@ impl State {
     /// Assumes that this snapshot is the one that an earlier daemon has enforced.
     fn adopt(&mut self, world: Arc<World>) {
         self.restrict_queries(&world);
-        self.guards = Guards::adopt(&world);
+        self.guards = ContainerGuards::adopt(&world);
         self.world = world;
     }
 
-    /// Applies a snapshot to what the daemon itself does for containers: relaying, and answering queries.
+    /// Applies a snapshot to what the daemon itself does for containers: relaying, and answering
+    /// queries.
     fn publish(&self, enforced: &Enforced, world: Arc<World>) {
         self.restrict_queries(&world);
         enforced.send_replace(Some(world));
@@ -376,7 +384,8 @@ impl State {
         }
     }
 
-    /// Logs denials. Returns whether another program has changed maps or filters, which the next snapshot restores.
+    /// Logs denials. Returns whether another program has changed maps or filters, which the next
+    /// snapshot restores.
     async fn maintain(&mut self, nl: &Netlink) -> bool {
         let start = Instant::now();
         self.read_samples();
@@ -416,15 +425,16 @@ impl State {
         was_changed
     }
 
-    /// Puts a snapshot in force, also for existing connections. Returns the ports that did not get their filters.
+    /// Puts a snapshot in force, also for existing connections. Returns the ports that did not get
+    /// their filters.
     async fn enforce(
         &mut self,
         nl: &Netlink,
         world: &Arc<World>,
         ports: &BTreeMap<u32, FilteredPort>,
     ) -> anyhow::Result<BTreeMap<u32, String>> {
-        // Pending samples of denied packets are read first, because they refer to rules and containers that this update
-        // may remove.
+        // Pending samples of denied packets are read first, because they refer to rules and
+        // containers that this update may remove.
         self.read_samples();
 
         if self.after_nat
@@ -451,8 +461,8 @@ impl State {
             Vec::new()
         };
 
-        // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
-        // the others from being updated.
+        // These rules come first, as they vouch for packets by the address of a container. Their
+        // failure does not keep the others from being updated.
         let is_router = routes || self.after_nat;
         let routed = self
             .routed
@@ -510,8 +520,8 @@ impl State {
         written
     }
 
-    /// Puts a snapshot in force in which only pods of other nodes have come or gone, by changing their addresses alone.
-    /// Returns false if that is not enough.
+    /// Puts a snapshot in force in which only pods of other nodes have come or gone, by changing
+    /// their addresses alone. Returns false if that is not enough.
     fn follow_addresses(&mut self, world: &Arc<World>) -> anyhow::Result<bool> {
         if self.flags.is_none() {
             return Ok(false);
@@ -546,12 +556,13 @@ impl State {
         Ok(true)
     }
 
-    /// Writes compiled rules to the kernel, unless it has them with the flags `written`. Returns the ports that did not get their filters.
+    /// Writes compiled rules to the kernel, unless it has them with the flags `written`. Returns
+    /// the ports that did not get their filters.
     fn write(
         &mut self,
         enforcer: &mut Enforcer,
         world: &World,
-        (tables, written): (Tables, Option<u32>),
+        (tables, written): (PolicyTables, Option<u32>),
         (ports, exits): (&BTreeMap<u32, FilteredPort>, &[Exit]),
     ) -> anyhow::Result<BTreeMap<u32, String>> {
         let mut flags = 0;

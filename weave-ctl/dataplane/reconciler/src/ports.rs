@@ -1,6 +1,8 @@
 //! Ports: the host's ends of the interfaces of containers.
 //!
-//! `Ports` follows the kernel's notifications and periodic scans. For each port it attaches the BPF programs, applies source validation and network isolation, and tells the node. It also repairs misconfigured ports, and keeps those down that lack a lease or the isolation they need.
+//! `Ports` follows the kernel's notifications and periodic scans. For each port it attaches the BPF
+//! programs, applies source validation and network isolation, and tells the node. It also repairs
+//! misconfigured ports, and keeps those down that lack a lease or the isolation they need.
 
 mod verdict;
 
@@ -8,24 +10,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use weave_common::Source;
+use weave_common::PortSources;
 use weave_linux::bridge::{self, HOST_END, is_port};
 use weave_linux::bridge_check::{self, NOT_IN_BRIDGE};
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::link::Link;
-use weave_linux::marks::Mark;
-use weave_linux::problems::Feature;
+use weave_linux::marks::DeviceMark;
+use weave_linux::problems::ContainerFeature;
 use weave_linux::{Mac, NetError, expose, ps};
-use weave_node::Input;
-use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, Sender};
+use weave_node::NodeInput;
+use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, SenderAddresses};
 use weave_overlay::fastdp::datapath::{self, Datapath, DatapathError};
 use weave_overlay::policy::FilteredPort;
 use weave_types::Now;
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
-use self::verdict::{Facts, Reason, Verdict};
-use crate::handle::Shared;
+use self::verdict::{ClosedPortReason, PortFacts, PortVerdict};
+use crate::handle::SharedHost;
 use crate::isolation::Isolation;
 use crate::lease::LeaseGuard;
 use crate::overlays::Overlays;
@@ -33,14 +35,15 @@ use crate::{Config, PortHold, Repairs};
 
 /// Time that a port may take to come up while its container is being attached.
 const GRACE: Duration = Duration::from_secs(1);
-/// Interval at which a closed port that may be opened again is checked for the end of its admission.
+/// Interval at which a closed port that may be opened again is checked for the end of its
+/// admission.
 const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Receives the name of each port that has been deleted.
 pub(crate) type OnDeleted = Box<dyn Fn(&str) + Send + Sync>;
 
 /// State of one port.
-struct Port {
+struct PortState {
     /// Setting of the bridge, which a port loses when it leaves.
     hairpin: bool,
     /// MAC address that the bridge has for good.
@@ -49,12 +52,12 @@ struct Port {
     with_sources: Option<PortInfo>,
     /// Alive while the port waits for its rules, and so has to stay down.
     admission: Weak<()>,
-    condition: Condition,
+    condition: PortCondition,
 }
 
 /// Result of the latest look at a port.
 #[derive(Clone, Copy)]
-enum Condition {
+enum PortCondition {
     Normal,
     /// Down or wrongly set, since this time.
     Misconfigured(Now),
@@ -64,9 +67,10 @@ enum Condition {
 
 /// Ports of the bridge.
 pub(crate) struct Ports {
-    by_index: BTreeMap<u32, Port>,
+    by_index: BTreeMap<u32, PortState>,
     on_deleted: OnDeleted,
-    /// Parts of the containers' further networks that are not in use; `None` until the node has reported them.
+    /// Parts of the containers' further networks that are not in use; `None` until the node has
+    /// reported them.
     free: Option<FreeSources>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
@@ -75,19 +79,20 @@ pub(crate) struct Ports {
     deadline: Option<Now>,
 }
 
-/// Returns the interval at which polling this many containers costs as much as polling any other number.
+/// Returns the interval at which polling this many containers costs as much as polling any other
+/// number.
 pub(crate) fn polling_interval(containers: usize) -> Duration {
     Duration::from_secs(containers as u64)
 }
 
 pub(crate) fn info(link: &Link) -> PortInfo {
     let sender = link.identity().map(
-        |Identity {
+        |PortIdentity {
              mac,
              substitute,
              addrs,
              sources,
-         }| Sender {
+         }| SenderAddresses {
             mac: substitute.unwrap_or(mac),
             chosen_mac: substitute.and(Some(mac)),
             addresses: addrs,
@@ -100,12 +105,12 @@ pub(crate) fn info(link: &Link) -> PortInfo {
         name: link.name.clone(),
         netns_id: link.peer_nsid,
         sender,
-        was_restricted: link.marks.contains(&Mark::Restricted),
+        was_restricted: link.marks.contains(&DeviceMark::Restricted),
     }
 }
 
 /// Returns the addresses of a port's container; `None` if they are not checked.
-fn checked<'a>(config: &Config, port: &'a PortInfo) -> Option<&'a Sender> {
+fn checked<'a>(config: &Config, port: &'a PortInfo) -> Option<&'a SenderAddresses> {
     port.sender
         .as_ref()
         .filter(|sender| !config.options.no_spoof_check && sender.sources != Sources::Any)
@@ -117,7 +122,7 @@ pub(crate) fn checked_mac(config: &Config, link: &Link) -> Option<Mac> {
 }
 
 /// Returns the sources that a port's container may use; `None` for all.
-fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<Source> {
+fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<PortSources> {
     let sender = checked(config, port)?;
     let further = if sender.sources != Sources::None {
         free.get(&port.ifindex)
@@ -158,19 +163,24 @@ fn forget(datapath: &mut Datapath, ifindex: u32) {
     }
 }
 
-impl Port {
+impl PortState {
     fn new(name: &str) -> Self {
         Self {
             hairpin: name.starts_with(HOST_END),
             pinned: None,
             with_sources: None,
             admission: Weak::new(),
-            condition: Condition::Normal,
+            condition: PortCondition::Normal,
         }
     }
 
-    async fn close(&mut self, host: &Shared, link: &Link, reason: Reason) -> Result<(), NetError> {
-        self.condition = Condition::Closed;
+    async fn close(
+        &mut self,
+        host: &SharedHost,
+        link: &Link,
+        reason: ClosedPortReason,
+    ) -> Result<(), NetError> {
+        self.condition = PortCondition::Closed;
         if !link.up {
             return Ok(());
         }
@@ -183,34 +193,35 @@ impl Port {
         }
     }
 
-    /// Puts the port into the bridge and sets it up. Returns the end of its grace time instead, if it may still do so by itself.
+    /// Puts the port into the bridge and sets it up. Returns the end of its grace time instead, if
+    /// it may still do so by itself.
     async fn open(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         now: Now,
         link: &Link,
         bridge: &Link,
         repairs: &mut Repairs,
     ) -> Option<Now> {
-        let before = std::mem::replace(&mut self.condition, Condition::Normal);
+        let before = std::mem::replace(&mut self.condition, PortCondition::Normal);
         let fault = bridge_check::port_fault(Some(link), bridge, None)?;
 
         let since = match before {
-            Condition::Normal => Some(now),
-            Condition::Misconfigured(since) => Some(since),
-            Condition::Closed => None,
+            PortCondition::Normal => Some(now),
+            PortCondition::Misconfigured(since) => Some(since),
+            PortCondition::Closed => None,
         };
 
         if let Some(since) = since
             && fault != NOT_IN_BRIDGE
             && now < since + GRACE
         {
-            self.condition = Condition::Misconfigured(since);
+            self.condition = PortCondition::Misconfigured(since);
             return Some(since + GRACE);
         }
 
         match bridge::reset_container_port(&host.nl, link, bridge, self.hairpin).await {
-            Ok(()) if matches!(before, Condition::Closed) => {}
+            Ok(()) if matches!(before, PortCondition::Closed) => {}
             // The container has ended.
             Err(error) if error.errno() == Some(libc::ENODEV) => {}
             result => repairs.add("container", format!("{} {fault}", link.name), result),
@@ -218,29 +229,31 @@ impl Port {
         None
     }
 
-    /// Changes nothing in the kernel. Returns when to look again, because the end of an admission causes no notification.
-    fn leave(&mut self, now: Now, facts: Facts) -> Option<Now> {
-        if !matches!(self.condition, Condition::Closed) {
-            self.condition = Condition::Normal;
+    /// Changes nothing in the kernel. Returns when to look again, because the end of an admission
+    /// causes no notification.
+    fn leave(&mut self, now: Now, facts: PortFacts) -> Option<Now> {
+        if !matches!(self.condition, PortCondition::Closed) {
+            self.condition = PortCondition::Normal;
             return None;
         }
 
-        let afterwards = Facts {
+        let afterwards = PortFacts {
             is_admitting: false,
             ..facts
         };
-        (afterwards.verdict() == Verdict::Open).then_some(now + REOPEN_INTERVAL)
+        (afterwards.verdict() == PortVerdict::Open).then_some(now + REOPEN_INTERVAL)
     }
 }
 
-async fn tell(host: &Shared, change: PortChange) {
+async fn tell(host: &SharedHost, change: PortChange) {
     host.node
-        .tell(Input::Policy(PolicyInput::Ports(change)))
+        .tell(NodeInput::Policy(PolicyInput::Ports(change)))
         .await;
 }
 
-/// Looks for attached containers, whose addresses may be missing from the saved state, and tells the node.
-pub(crate) async fn find_attached(host: Arc<Shared>) {
+/// Looks for attached containers, whose addresses may be missing from the saved state, and tells
+/// the node.
+pub(crate) async fn find_attached(host: Arc<SharedHost>) {
     let found = async {
         let (_, exposed) = bridge::exposed(&host.nl, &host.config.options.weave_bridge).await?;
         let containers = ps::list_attached(&host.nl, &host.config.options.weave_bridge).await?;
@@ -259,11 +272,11 @@ pub(crate) async fn find_attached(host: Arc<Shared>) {
         tracing::warn!(%error, "cannot look for attached containers");
     }
     host.node
-        .tell(Input::Attached(found.unwrap_or_default()))
+        .tell(NodeInput::Attached(found.unwrap_or_default()))
         .await;
 }
 
-const SOURCE_CHECK: Feature = Feature {
+const SOURCE_CHECK: ContainerFeature = ContainerFeature {
     effect: "source addresses are not checked, and traffic bypasses the fast path",
     advice: "fix the error above; the daemon keeps trying",
 };
@@ -280,14 +293,14 @@ impl Ports {
         }
     }
 
-    fn entry(&mut self, ifindex: u32, name: &str) -> &mut Port {
+    fn entry(&mut self, ifindex: u32, name: &str) -> &mut PortState {
         self.by_index
             .entry(ifindex)
-            .or_insert_with(|| Port::new(name))
+            .or_insert_with(|| PortState::new(name))
     }
 
-    /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge, and its source addresses are not
-    /// checked. A failure is reported, and the next scan tries again.
+    /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge, and
+    /// its source addresses are not checked. A failure is reported, and the next scan tries again.
     fn attach_program(
         &mut self,
         config: &Config,
@@ -303,7 +316,8 @@ impl Ports {
             return Ok(());
         };
 
-        // Keep an earlier daemon's sources until the node has reported the free ones, so that a floating address works throughout a restart.
+        // Keep an earlier daemon's sources until the node has reported the free ones, so that a
+        // floating address works throughout a restart.
         let is_adopted =
             has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
         let wanted = source(
@@ -318,7 +332,7 @@ impl Ports {
         };
 
         let added = match port.sender {
-            Some(Sender {
+            Some(SenderAddresses {
                 mac,
                 chosen_mac: Some(chosen),
                 ..
@@ -337,9 +351,10 @@ impl Ports {
         }
     }
 
-    /// Keeps unicast for others from a container whose MAC address is known. The bridge would flood it whenever it has
-    /// forgotten the receiver, which it does while the fast path carries all that the receiver sends.
-    async fn pin_mac(&mut self, host: &Shared, link: &Link) {
+    /// Keeps unicast for others from a container whose MAC address is known. The bridge would flood
+    /// it whenever it has forgotten the receiver, which it does while the fast path carries all
+    /// that the receiver sends.
+    async fn pin_mac(&mut self, host: &SharedHost, link: &Link) {
         let wanted = checked_mac(&host.config, link);
         let known = self.entry(link.index, &link.name);
         let earlier = known.pinned;
@@ -384,7 +399,8 @@ impl Ports {
         sender.map_or(&[], |sender| sender.sources.networks())
     }
 
-    /// Returns the time at which [`Self::repair`] has to look at a misconfigured or closed port again.
+    /// Returns the time at which [`Self::repair`] has to look at a misconfigured or closed port
+    /// again.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         self.deadline
     }
@@ -392,7 +408,7 @@ impl Ports {
     /// Applies source validation to a port that is being attached or changed.
     pub(crate) async fn admit(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         link: &Link,
     ) -> Result<PortHold, DatapathError> {
@@ -407,7 +423,7 @@ impl Ports {
     /// Applies the addresses in the alias of a port, and tells the node of them.
     async fn update(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         link: &Link,
     ) -> Result<(), DatapathError> {
@@ -422,7 +438,7 @@ impl Ports {
     /// Handles the deletion of any interface. Returns whether it was a port.
     pub(crate) async fn on_deleted(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         ifindex: u32,
         name: &str,
@@ -432,7 +448,8 @@ impl Ports {
         }
         self.isolation.remove(ifindex);
 
-        // The name is checked too, because a scan that noticed the deletion first has already forgotten the port.
+        // The name is checked too, because a scan that noticed the deletion first has already
+        // forgotten the port.
         let was_port = self.by_index.remove(&ifindex).is_some() || is_port(name);
         if was_port {
             tell(host, PortChange::Deleted(ifindex)).await;
@@ -444,7 +461,7 @@ impl Ports {
     /// Handles a notification about a port. Returns whether a reconciliation has to follow.
     pub(crate) async fn on_change(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         bridge: Option<u32>,
         link: &Link,
@@ -466,10 +483,11 @@ impl Ports {
         !link.up || !overlays.is_bpf()
     }
 
-    /// Attaches the BPF programs to all ports, and forgets deleted ones. `links` are all interfaces of the host.
+    /// Attaches the BPF programs to all ports, and forgets deleted ones. `links` are all interfaces
+    /// of the host.
     pub(crate) async fn scan(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         bridge: u32,
         links: &[Link],
@@ -537,14 +555,15 @@ impl Ports {
         .await;
     }
 
-    /// Sets the ports down whose addresses this ephemeral host may not use, and takes such addresses from the bridge.
-    pub(crate) async fn close_forbidden(&mut self, host: &Shared) -> anyhow::Result<()> {
+    /// Sets the ports down whose addresses this ephemeral host may not use, and takes such
+    /// addresses from the bridge.
+    pub(crate) async fn close_forbidden(&mut self, host: &SharedHost) -> anyhow::Result<()> {
         for link in host.nl.links().await? {
             if let Some(port) = self.by_index.get_mut(&link.index)
                 && link.up
                 && self.lease.forbids(&link) == Some(true)
             {
-                port.close(host, &link, Reason::NoLease).await?;
+                port.close(host, &link, ClosedPortReason::NoLease).await?;
             }
         }
 
@@ -554,21 +573,23 @@ impl Ports {
         Ok(())
     }
 
-    /// Takes over the ports that `weave reset` has left without a bridge. Connecting them then counts as no repair.
+    /// Takes over the ports that `weave reset` has left without a bridge. Connecting them then
+    /// counts as no repair.
     pub(crate) fn inherit(&mut self, links: &[Link]) {
         for link in links
             .iter()
             .filter(|link| is_port(&link.name) && link.master.is_none())
         {
-            self.entry(link.index, &link.name).condition = Condition::Closed;
+            self.entry(link.index, &link.name).condition = PortCondition::Closed;
         }
     }
 
-    /// Puts ports back into the bridge and brings them up. Those that this daemon has never seen in the bridge are
-    /// recognised by name. Without the BPF programs, the ports of named networks are kept down instead.
+    /// Puts ports back into the bridge and brings them up. Those that this daemon has never seen in
+    /// the bridge are recognised by name. Without the BPF programs, the ports of named networks are
+    /// kept down instead.
     pub(crate) async fn repair(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         now: Now,
         bridge: &Link,
@@ -593,7 +614,7 @@ impl Ports {
             };
 
             let port = self.entry(link.index, &link.name);
-            let facts = Facts {
+            let facts = PortFacts {
                 is_up: link.up,
                 is_admitting: port.admission.strong_count() > 0,
                 lacks_lease,
@@ -601,11 +622,11 @@ impl Ports {
             };
 
             match facts.verdict() {
-                Verdict::Open => {
+                PortVerdict::Open => {
                     deadlines.extend(port.open(host, now, link, bridge, repairs).await)
                 }
-                Verdict::Leave => deadlines.extend(port.leave(now, facts)),
-                Verdict::Closed(reason) => {
+                PortVerdict::Leave => deadlines.extend(port.leave(now, facts)),
+                PortVerdict::Closed(reason) => {
                     if let Err(error) = port.close(host, link, reason).await {
                         repairs.add(
                             "container",

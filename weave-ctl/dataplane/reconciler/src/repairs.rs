@@ -5,16 +5,16 @@ use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 use weave_types::Now;
 
 /// Rate limit of repairs, for conflicts with a program that deletes something repeatedly.
-pub(super) const REPAIR_LIMIT: Rate = Rate {
+pub(super) const REPAIR_LIMIT: RefillRate = RefillRate {
     burst: 30,
     every: Duration::from_secs(3),
 };
 /// Rate limit of log lines about repairs.
-const LOG_LIMIT: Rate = Rate {
+const LOG_LIMIT: RefillRate = RefillRate {
     burst: 10,
     every: Duration::from_secs(60),
 };
@@ -76,7 +76,7 @@ impl Repairs {
 /// Record of all repairs since the start of the daemon, shared by the tasks that make them.
 pub struct RepairLog {
     started: Instant,
-    history: Mutex<History>,
+    history: Mutex<RepairHistory>,
 }
 
 impl Default for RepairLog {
@@ -89,7 +89,7 @@ impl Default for RepairLog {
 }
 
 impl RepairLog {
-    fn history(&self) -> MutexGuard<'_, History> {
+    fn history(&self) -> MutexGuard<'_, RepairHistory> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -116,7 +116,7 @@ impl RepairLog {
 
 /// Counters, rate limits and recent texts.
 #[derive(Default)]
-struct History {
+struct RepairHistory {
     repair_limit: TokenBucket,
     log: TokenBucket,
     unlogged: usize,
@@ -126,7 +126,7 @@ struct History {
     failures: BTreeMap<String, Now>,
 }
 
-impl History {
+impl RepairHistory {
     /// Returns whether the rate limit allows another repair.
     #[must_use]
     pub(crate) fn allows_repair(&self, now: Now) -> bool {
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn the_rate_of_repairs_is_limited() {
-        let mut repairs_log = History::default();
+        let mut repairs_log = RepairHistory::default();
         let mut done = 0;
         for tenth in 0..6000 {
             let now = Duration::from_millis(tenth * 100);
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_failed_repair_is_reported_until_it_expires() {
-        let mut repairs_log = History::default();
+        let mut repairs_log = RepairHistory::default();
         assert_eq!(repairs_log.report(Now::ZERO), None);
         repairs_log.record(Now::ZERO, &repairs(Err("no")));
         let report = repairs_log.report(Duration::from_secs(10)).unwrap();

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use nix::time::ClockId;
-use weave_api_types::fastdp::{OpenVswitch, Refusal};
-use weave_api_types::{FastDatapath, Program, Report, Traffic, Unallowed, Underlay};
+use weave_api_types::fastdp::{OpenVswitch, RefusedSource};
+use weave_api_types::{FastDatapath, ProgramStatus, Report, Traffic, UnallowedAddress, Underlay};
 use weave_common::{NextHop, ip_addr};
 use weave_linux::bridge::TAP;
 use weave_linux::mac_text;
 use weave_linux::openvswitch::devices::DATAPATH;
-use weave_node::{Detail, NodeReport, ReportedPath};
+use weave_node::{NodeReport, ReportDetail, ReportedPath};
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::{ovs, sleeve};
 use weave_paths::FASTDP;
@@ -27,7 +27,8 @@ use crate::overlays::Overlays;
 use crate::ports::Ports;
 use crate::routes::Routes;
 
-/// Returns the node's report with the state of the overlays. `veth` is the reason why new containers get veth pairs.
+/// Returns the node's report with the state of the overlays. `veth` is the reason why new
+/// containers get veth pairs.
 pub(crate) fn complete(
     node: &NodeReport,
     (config, now): (&Config, Now),
@@ -37,7 +38,7 @@ pub(crate) fn complete(
 ) -> Report {
     let mut report = node.report.clone();
     let known = node.report.router.peers.iter();
-    let peers = Peers {
+    let peers = PeerNameIndex {
         short_ids: &node.short_ids,
         nicknames: known.map(|peer| (&*peer.name, &*peer.nick_name)).collect(),
     };
@@ -53,7 +54,7 @@ pub(crate) fn complete(
         Ok(ActiveBackend::Bpf(_)) => format!("{} (via BPF)", config.options.weave_bridge),
         Err(_) => format!("{TAP} (via TAP)"),
     };
-    if node.detail == Detail::All {
+    if node.detail == ReportDetail::All {
         report.router.macs = macs(overlays, config.name, &peers);
     }
 
@@ -76,7 +77,7 @@ pub(crate) fn complete(
     match backend.and_then(ActiveBackend::programs) {
         Ok(datapath) => add_programs(fast, datapath, now),
         Err(why) => {
-            fast.program = Program {
+            fast.program = ProgramStatus {
                 loaded: false,
                 version: why.to_owned(),
             }
@@ -95,7 +96,8 @@ pub(crate) fn complete(
     report
 }
 
-/// Returns the underlay interfaces by index: those with BPF programs, or else those that the routes lead through.
+/// Returns the underlay interfaces by index: those with BPF programs, or else those that the routes
+/// lead through.
 fn underlays(overlays: &Overlays, routes: &Routes) -> BTreeMap<u32, Underlay> {
     let mut underlays = BTreeMap::new();
 
@@ -118,25 +120,30 @@ fn underlays(overlays: &Overlays, routes: &Routes) -> BTreeMap<u32, Underlay> {
 }
 
 /// Returns the latest source address that was refused to each container.
-pub(crate) fn refusals(node: &NodeReport, overlays: &Overlays, ports: &Ports) -> Vec<Refusal> {
+pub(crate) fn refusals(
+    node: &NodeReport,
+    overlays: &Overlays,
+    ports: &Ports,
+) -> Vec<RefusedSource> {
     let Some((datapath, now)) = overlays.programs().zip(ClockId::CLOCK_MONOTONIC.now().ok()) else {
         return Vec::new();
     };
 
     let all = datapath.maps().refusals().unwrap_or_default();
     all.into_iter()
-        .filter_map(|(ifindex, refused): (u32, weave_common::Refusal)| {
+        .filter_map(|(ifindex, refused): (u32, weave_common::RefusedFrame)| {
             let container = node.ports.get(&ifindex)?;
             let address = (refused.ip != [0; 2]).then(|| ip_addr(refused.ip));
             let holder = address.and_then(|address| node.holders.get(&address));
             let is_own_mac = datapath.sources().get(&ifindex)?.mac == refused.mac;
 
-            // Such a frame is malformed or a router's; the counters show it, but no address is to blame.
+            // Such a frame is malformed or a router's; the counters show it, but no address is to
+            // blame.
             if is_own_mac && (address.is_none() || holder == Some(container)) {
                 return None;
             }
 
-            Some(Refusal {
+            Some(RefusedSource {
                 container: container.clone(),
                 address,
                 mac: (!is_own_mac).then(|| mac_text(refused.mac)),
@@ -154,13 +161,14 @@ pub(crate) fn refusals(node: &NodeReport, overlays: &Overlays, ports: &Ports) ->
         .collect()
 }
 
-/// Returns the latest address that each host has used without being allowed to, unless it has been allowed since.
+/// Returns the latest address that each host has used without being allowed to, unless it has been
+/// allowed since.
 pub(crate) fn unallowed(
     node: &NodeReport,
     overlays: &Overlays,
     allowed: &AllowedAddresses,
     networks: &Networks,
-) -> Vec<Unallowed> {
+) -> Vec<UnallowedAddress> {
     let mut all = overlays
         .engine()
         .map(|engine| engine.unallowed())
@@ -181,13 +189,15 @@ pub(crate) fn unallowed(
     all.dedup_by_key(|(host, address, _)| (*host, *address));
 
     all.into_iter()
-        .map(|(host, address, age): (PeerName, _, Duration)| Unallowed {
-            host: host.to_string(),
-            address,
-            owner: allowed.owner(address).map(|owner| owner.to_string()),
-            is_gateway: networks.is_gateway(address),
-            seconds_ago: age.as_secs(),
-        })
+        .map(
+            |(host, address, age): (PeerName, _, Duration)| UnallowedAddress {
+                host: host.to_string(),
+                address,
+                owner: allowed.owner(address).map(|owner| owner.to_string()),
+                is_gateway: networks.is_gateway(address),
+                seconds_ago: age.as_secs(),
+            },
+        )
         .collect()
 }
 
@@ -212,13 +222,13 @@ fn named_count((name, count): (&str, u64)) -> (String, u64) {
 }
 
 /// Names of the peers.
-struct Peers<'a> {
+struct PeerNameIndex<'a> {
     short_ids: &'a BTreeMap<u32, PeerName>,
     /// Nicknames by name.
     nicknames: BTreeMap<&'a str, &'a str>,
 }
 
-impl Peers<'_> {
+impl PeerNameIndex<'_> {
     fn nickname(&self, name: PeerName) -> String {
         let nickname = self.nicknames.get(name.to_string().as_str());
         nickname.copied().unwrap_or_default().to_owned()
@@ -257,8 +267,13 @@ fn traffic(
         .collect()
 }
 
-/// Returns the learnt MAC addresses, sorted: those of the fast path, or those of sleeve if there is no fast path.
-fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_api_types::Mac> {
+/// Returns the learnt MAC addresses, sorted: those of the fast path, or those of sleeve if there is
+/// no fast path.
+fn macs(
+    overlays: &Overlays,
+    own: PeerName,
+    peers: &PeerNameIndex<'_>,
+) -> Vec<weave_api_types::Mac> {
     let mut macs: Vec<_> = match (&overlays.fastdp, &overlays.sleeve) {
         (Ok(backend), _) => backend
             .learnt_macs()
@@ -322,7 +337,7 @@ fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
     };
 
     fast.attach = datapath.mode().to_string();
-    fast.program = Program {
+    fast.program = ProgramStatus {
         loaded: true,
         version: weave_types::VERSION.to_owned(),
     };
@@ -348,7 +363,7 @@ fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
 fn next_hops(
     backend: &ActiveBackend,
     underlays: &BTreeMap<u32, Underlay>,
-    peers: &Peers<'_>,
+    peers: &PeerNameIndex<'_>,
 ) -> Vec<weave_api_types::NextHop> {
     backend
         .next_hops()

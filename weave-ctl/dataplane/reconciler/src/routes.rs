@@ -6,14 +6,14 @@ use std::ops::Bound;
 
 use weave_linux::steering::Steering;
 use weave_linux::{Mac, NetError, Netlink, underlay};
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_paths::{NewPath, PathInput, SessionId, StackBypass, UnderlayRoute};
 
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::overlays::Overlays;
 
 /// Neighbour whose route is followed.
-struct Followed {
+struct FollowedNeighbour {
     /// Source address; `None` if the route decides.
     local: Option<IpAddr>,
     /// Address and UDP port of VXLAN.
@@ -27,11 +27,11 @@ struct Followed {
 
 /// Routes of all sessions, and the rules and policies with which they were looked up.
 #[derive(Default)]
-pub(crate) struct Routes(BTreeMap<SessionId, Followed>, Option<Steering>);
+pub(crate) struct Routes(BTreeMap<SessionId, FollowedNeighbour>, Option<Steering>);
 
 impl Routes {
     pub(crate) fn add(&mut self, session: SessionId, path: &NewPath) {
-        let followed = Followed {
+        let followed = FollowedNeighbour {
             local: Some(path.local).filter(|local| !local.is_unspecified()),
             remote: SocketAddr::new(path.remote.ip(), path.remote.port()),
             zone: path.zone,
@@ -71,11 +71,12 @@ impl Routes {
         self.iter().any(|route| route.ifindex == ifindex)
     }
 
-    /// Looks up the route of one session (`Some`) or of all, and attaches the fast path to new underlay interfaces.
-    /// With `has_tunnels`, those interfaces may also have to refuse unencrypted VXLAN.
+    /// Looks up the route of one session (`Some`) or of all, and attaches the fast path to new
+    /// underlay interfaces. With `has_tunnels`, those interfaces may also have to refuse
+    /// unencrypted VXLAN.
     pub(crate) async fn resolve(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         has_tunnels: bool,
         only: Option<SessionId>,
@@ -129,7 +130,7 @@ impl Routes {
                 }
             };
 
-            host.node.tell(Input::Path(input)).await;
+            host.node.tell(NodeInput::Path(input)).await;
         }
 
         self.write_local_addresses(overlays)
@@ -148,9 +149,10 @@ impl Routes {
         Ok(())
     }
 
-    /// Makes the kernel forget its cached path MTU for a neighbour if a longer packet, of `arrived` bytes, has got through.
+    /// Makes the kernel forget its cached path MTU for a neighbour if a longer packet, of `arrived`
+    /// bytes, has got through.
     pub(crate) async fn correct_mtu(&self, nl: &Netlink, session: SessionId, arrived: u32) {
-        let Some(flow) = self.0.get(&session).map(Followed::flow) else {
+        let Some(flow) = self.0.get(&session).map(FollowedNeighbour::flow) else {
             return;
         };
 
@@ -167,7 +169,11 @@ impl Routes {
     /// Tells the BPF programs the underlay addresses of this host that are in use.
     fn write_local_addresses(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
         if let Some(datapath) = overlays.programs_mut() {
-            let addresses: BTreeSet<_> = self.0.values().filter_map(Followed::source).collect();
+            let addresses: BTreeSet<_> = self
+                .0
+                .values()
+                .filter_map(FollowedNeighbour::source)
+                .collect();
             datapath.set_local_ips(&addresses.into_iter().collect::<Vec<_>>())?;
         }
         Ok(())
@@ -176,7 +182,7 @@ impl Routes {
     /// Updates routes after a change in the kernel's neighbour table.
     pub(crate) async fn on_neighbour(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         ip: IpAddr,
         ifindex: u32,
         mac: Option<Mac>,
@@ -187,30 +193,31 @@ impl Routes {
                 && std::mem::replace(&mut route.dst_mac, mac) != mac
             {
                 host.node
-                    .tell(Input::Path(PathInput::Route(*session, route.clone())))
+                    .tell(NodeInput::Path(PathInput::Route(*session, route.clone())))
                     .await;
             }
         }
     }
 }
 
-impl Followed {
+impl FollowedNeighbour {
     /// Returns the source address, once it is known.
     fn source(&self) -> Option<IpAddr> {
         self.local
             .or(self.route.as_ref().map(|(route, _)| route.local))
     }
 
-    fn flow(&self) -> underlay::Flow {
-        underlay::Flow {
+    fn flow(&self) -> underlay::UnderlayFlow {
+        underlay::UnderlayFlow {
             local: self.local,
             zone: self.zone,
             ports: Some((underlay::FIRST_SOURCE_PORT, self.remote.port())),
-            ..underlay::Flow::to(self.remote.ip())
+            ..underlay::UnderlayFlow::to(self.remote.ip())
         }
     }
 
-    /// Returns the route to the neighbour and the address of its next hop. `host_wide` says whether any packet of this host may bypass the network stack.
+    /// Returns the route to the neighbour and the address of its next hop. `host_wide` says whether
+    /// any packet of this host may bypass the network stack.
     async fn look_up(
         &self,
         nl: &Netlink,
@@ -220,7 +227,8 @@ impl Followed {
     ) -> Result<(UnderlayRoute, IpAddr), NetError> {
         let mut flow = self.flow();
         if flow.local.is_none() {
-            // Packets will carry this source address, and a routing rule that matches it may choose another route.
+            // Packets will carry this source address, and a routing rule that matches it may choose
+            // another route.
             flow.local = Some(underlay::path_of(nl, flow).await?.source);
         }
         let path = underlay::path_of(nl, flow).await?;

@@ -1,42 +1,44 @@
-//! Finds the [secondary ports](weave_linux::secondary) of attached containers, counts their flows, and tells the node and the
-//! firewall of them. A container is the same sender on all its interfaces: WeaveDNS learns whose each address is, and on
-//! `docker_gwbridge` the container may use only the sources that it may use on weave.
+//! Finds the [secondary ports](weave_linux::secondary) of attached containers, counts their flows,
+//! and tells the node and the firewall of them. A container is the same sender on all its
+//! interfaces: WeaveDNS learns whose each address is, and on `docker_gwbridge` the container may
+//! use only the sources that it may use on weave.
 
 mod owners;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_dns_server::server::Handle;
+use weave_dns_server::server::DnsServerHandle;
 use weave_linux::bridge::is_port;
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::link::Link;
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_linux::named_bridge::veth;
-use weave_linux::problems::Feature;
-use weave_linux::secondary::{self, End, Interface};
+use weave_linux::problems::ContainerFeature;
+use weave_linux::secondary::{self, GuestInterface, OtherEnd};
 use weave_linux::{NetError, gwbridge};
-use weave_node::Input;
-use weave_node::policy::{FreeSources, Interfaces, OtherInterfaces, PolicyInput};
+use weave_node::NodeInput;
+use weave_node::policy::{ContainerInterfaces, FreeSources, OtherInterfaces, PolicyInput};
 use weave_overlay::fastdp::attach;
-use weave_policy::world::Secondary;
+use weave_policy::world::SecondaryPort;
 use weave_types::Now;
 use weave_types::address::IpNetwork;
 
-use self::owners::Owners;
-use crate::handle::Shared;
+use self::owners::PortOwners;
+use crate::handle::SharedHost;
 use crate::overlays::Overlays;
 
-/// Bounds of the interval at which all containers' interfaces are listed. Polling is needed because the host is not notified of an interface that has no port on the host.
+/// Bounds of the interval at which all containers' interfaces are listed. Polling is needed because
+/// the host is not notified of an interface that has no port on the host.
 const MIN_LIST_INTERVAL: Duration = Duration::from_secs(15);
 const MAX_LIST_INTERVAL: Duration = Duration::from_secs(60);
 
-const FLOW_COUNTS: Feature = Feature {
+const FLOW_COUNTS: ContainerFeature = ContainerFeature {
     effect: "'weave flows' misses the traffic on an interface that weave has not made",
     advice: "weave restart",
 };
 
-const SOURCE_CHECK: Feature = Feature {
+const SOURCE_CHECK: ContainerFeature = ContainerFeature {
     effect: "source addresses on docker_gwbridge are not checked",
     advice: "fix the error above; the daemon keeps trying",
 };
@@ -47,7 +49,7 @@ pub struct PendingInterface {
     /// Name that the container's end has on the host.
     pub name: String,
     /// Addresses that it will get.
-    pub identity: Identity,
+    pub identity: PortIdentity,
 }
 
 /// Secondary ports of this host.
@@ -57,10 +59,12 @@ pub(crate) struct SecondaryPorts {
     /// Interfaces as last reported to the node.
     told: OtherInterfaces,
     next_listing: Now,
-    dns: Option<Handle>,
-    /// Parts of the containers' further networks that are not in use; `None` until the node has told them.
+    dns: Option<DnsServerHandle>,
+    /// Parts of the containers' further networks that are not in use; `None` until the node has
+    /// told them.
     free: Option<FreeSources>,
-    /// Sources that the filter of each port on `docker_gwbridge` allows, by interface index; `None` for all.
+    /// Sources that the filter of each port on `docker_gwbridge` allows, by interface index; `None`
+    /// for all.
     allowed: BTreeMap<u32, Option<Vec<IpNetwork>>>,
 }
 
@@ -83,7 +87,7 @@ fn bridges(interfaces: &OtherInterfaces) -> Vec<(u32, Option<&str>)> {
 }
 
 impl SecondaryPorts {
-    pub(crate) fn new(dns: Option<Handle>) -> Self {
+    pub(crate) fn new(dns: Option<DnsServerHandle>) -> Self {
         Self {
             dns,
             ..Self::default()
@@ -91,15 +95,16 @@ impl SecondaryPorts {
     }
 
     /// Sets the additional source addresses of containers.
-    pub(crate) async fn set_free_sources(&mut self, host: &Shared, free: FreeSources) {
+    pub(crate) async fn set_free_sources(&mut self, host: &SharedHost, free: FreeSources) {
         self.free = Some(free);
         self.tell(host).await;
     }
 
-    /// Adopts the interfaces of the container behind a weave port, and those that it is about to get.
+    /// Adopts the interfaces of the container behind a weave port, and those that it is about to
+    /// get.
     pub(crate) async fn admit(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         primary: &Link,
         pending: Vec<PendingInterface>,
@@ -128,13 +133,13 @@ impl SecondaryPorts {
     /// Handles a notification about any device.
     pub(crate) async fn on_change(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         link: &Link,
     ) -> Result<(), NetError> {
         if let Some((info, _)) = self.found.ports.get_mut(&link.index) {
             // The container's weave interface may be gone, and then no listing finds this port.
-            info.was_restricted = link.marks.contains(&Mark::Restricted);
+            info.was_restricted = link.marks.contains(&DeviceMark::Restricted);
             self.tell(host).await;
         }
 
@@ -172,7 +177,7 @@ impl SecondaryPorts {
     /// Reads an adopted port again, whose container may have got its addresses by now.
     async fn complete(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         ifindex: u32,
     ) -> Result<(), NetError> {
@@ -186,7 +191,7 @@ impl SecondaryPorts {
     }
 
     /// Handles the deletion of any device.
-    pub(crate) async fn on_deleted(&mut self, host: &Shared, ifindex: u32) {
+    pub(crate) async fn on_deleted(&mut self, host: &SharedHost, ifindex: u32) {
         self.found.ports.remove(&ifindex);
         self.tell(host).await;
     }
@@ -194,7 +199,7 @@ impl SecondaryPorts {
     /// Compares the ports with `links`, which are all devices of the host.
     pub(crate) async fn scan(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         now: Now,
         links: &[Link],
@@ -242,7 +247,7 @@ impl SecondaryPorts {
     }
 
     /// Gives a port back to its runtime, unless its container has been attached again.
-    pub(crate) async fn release(&mut self, host: &Shared, port: &Link) -> Result<(), NetError> {
+    pub(crate) async fn release(&mut self, host: &SharedHost, port: &Link) -> Result<(), NetError> {
         if let Some(nsid) = port.peer_nsid
             && secondary::interfaces(&host.nl, nsid).await?.is_some()
         {
@@ -263,7 +268,7 @@ impl SecondaryPorts {
     /// Lists the interfaces of one container, and adopts their ports.
     async fn list(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         nsid: i32,
     ) -> Result<(), NetError> {
@@ -272,18 +277,18 @@ impl SecondaryPorts {
             return Ok(());
         };
 
-        let mut interfaces = Interfaces::default();
-        for Interface { link, end } in all {
+        let mut interfaces = ContainerInterfaces::default();
+        for GuestInterface { link, end } in all {
             match end {
-                End::Elsewhere => {
+                OtherEnd::Elsewhere => {
                     interfaces.unfiltered.insert(link.index, link.name);
                     continue;
                 }
-                End::Gated => continue,
-                End::Host(port) => {
+                OtherEnd::Gated => continue,
+                OtherEnd::Host(port) => {
                     unless_gone(self.adopt(host, overlays, *port, nsid, &link).await)?
                 }
-                End::Inside | End::Weave => {}
+                OtherEnd::Inside | OtherEnd::Weave => {}
             }
             interfaces.filtered.insert(link.index);
         }
@@ -294,7 +299,7 @@ impl SecondaryPorts {
 
     async fn adopt(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         mut port: Link,
         nsid: i32,
@@ -314,10 +319,10 @@ impl SecondaryPorts {
     /// Adds or updates a port.
     async fn add(
         &mut self,
-        host: &Shared,
+        host: &SharedHost,
         overlays: &mut Overlays,
         port: &Link,
-    ) -> Result<&mut Secondary, NetError> {
+    ) -> Result<&mut SecondaryPort, NetError> {
         if !self.found.ports.contains_key(&port.index)
             && let Some(programs) = overlays.programs_mut()
         {
@@ -338,7 +343,7 @@ impl SecondaryPorts {
     }
 
     /// Gives each port the identity of its container's weave ports.
-    async fn apply_owners(&mut self, host: &Shared) -> Result<(), NetError> {
+    async fn apply_owners(&mut self, host: &SharedHost) -> Result<(), NetError> {
         self.allowed
             .retain(|ifindex, _| self.found.ports.contains_key(ifindex));
 
@@ -347,7 +352,7 @@ impl SecondaryPorts {
         } else {
             host.nl.links().await?
         };
-        let owners = Owners::new(&links, &self.found);
+        let owners = PortOwners::new(&links, &self.found);
 
         if let Some(dns) = &self.dns {
             dns.set_secondary_clients(owners.dns_clients());
@@ -357,7 +362,8 @@ impl SecondaryPorts {
             let wanted = match &self.free {
                 _ if host.config.options.no_spoof_check => None,
                 Some(free) => port.allowed_sources(free),
-                // Until the node has reported the free sources, a router keeps the filter of the previous daemon.
+                // Until the node has reported the free sources, a router keeps the filter of the
+                // previous daemon.
                 None if port.has_further_sources() => continue,
                 None => port.allowed_sources(&FreeSources::new()),
             };
@@ -377,7 +383,7 @@ impl SecondaryPorts {
         Ok(())
     }
 
-    async fn tell(&mut self, host: &Shared) {
+    async fn tell(&mut self, host: &SharedHost) {
         if let Err(error) = self.apply_owners(host).await {
             // The next reconciliation tries again.
             tracing::warn!(%error, "cannot find the owners of the other interfaces of containers");
@@ -386,7 +392,8 @@ impl SecondaryPorts {
         if bridges(&self.told) != bridges(&self.found) {
             match host.nl.links().await {
                 Ok(links) => host.firewall.adapt(&links),
-                // Don't tell the node, which would open the new ports without firewall rules. The next reconciliation tries again.
+                // Don't tell the node, which would open the new ports without firewall rules. The
+                // next reconciliation tries again.
                 Err(error) => {
                     return tracing::warn!(%error, "cannot adapt the firewall to the interfaces of containers");
                 }
@@ -396,7 +403,7 @@ impl SecondaryPorts {
         if self.told != self.found {
             self.told.clone_from(&self.found);
             host.node
-                .tell(Input::Policy(PolicyInput::OtherInterfaces(
+                .tell(NodeInput::Policy(PolicyInput::OtherInterfaces(
                     self.found.clone(),
                 )))
                 .await;

@@ -1,4 +1,5 @@
-//! Start of the host, in three steps between which the daemon opens its sockets: [`Guarded`], [`Prepared`], [`Running`].
+//! Start of the host, in three steps between which the daemon opens its sockets: [`GuardedHost`],
+//! [`PreparedHost`], [`RunningHost`].
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,34 +9,35 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use weave_linux::firewall::mesh_ports;
 use weave_linux::link::Link;
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_linux::range_change::RangeChange;
-use weave_linux::watch::Watcher;
+use weave_linux::watch::KernelWatcher;
 use weave_linux::{NetError, Netlink, bridge, expose, gateway, ipv6, underlay};
 use weave_node_handle::NodeHandle;
 use weave_overlay::sleeve::has_aes_instructions;
 use weave_paths::mtu::Mtu;
-use weave_paths::sleeve::headers::Headers;
+use weave_paths::sleeve::headers::SleeveHeaders;
 use weave_store::Store;
 use weave_types::fallback::Fallback;
 use weave_types::name::ShortId;
 
 use crate::devices::set_guest_mtu;
-use crate::esp::Esp;
+use crate::esp::EspManager;
 use crate::exposure::Exposure;
 use crate::firewall::Firewall;
 use crate::firewall::port_rules::PortRules;
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 use crate::overlays::Overlays;
-use crate::policy::Kernel;
+use crate::policy::KernelPolicy;
 use crate::ports::Ports;
-use crate::worker::{Command, Worker};
+use crate::worker::{Worker, WorkerCommand};
 use crate::{Config, HostHandle, PathDriver, RepairLog, TrafficRules, own_thread};
 
 const WORKER_PANICKED: &str = "the task for the host has panicked";
 
-/// Host whose firewall keeps containers and users away from the mesh ports, which may be opened now.
-pub struct Guarded {
+/// Host whose firewall keeps containers and users away from the mesh ports, which may be opened
+/// now.
+pub struct GuardedHost {
     config: Config,
     nl: Netlink,
     /// Bridge as it was before the start.
@@ -44,22 +46,22 @@ pub struct Guarded {
 }
 
 /// Host with its devices, overlays and exposed addresses, whose tasks have not started.
-pub struct Prepared {
+pub struct PreparedHost {
     handle: HostHandle,
-    commands: mpsc::UnboundedReceiver<Command>,
+    commands: mpsc::UnboundedReceiver<WorkerCommand>,
     overlays: Overlays,
-    esp: Esp,
+    esp: EspManager,
     paths: weave_paths::Config,
 }
 
 /// Tasks of the host.
-pub struct Running {
+pub struct RunningHost {
     handle: HostHandle,
     worker: oneshot::Receiver<anyhow::Result<()>>,
     others: JoinSet<()>,
 }
 
-impl Guarded {
+impl GuardedHost {
     /// Installs the rules that protect the mesh ports. `bridge` is the weave bridge, if it exists.
     pub async fn new(config: Config, nl: Netlink, bridge: Option<Link>) -> Self {
         let port_rules = PortRules::install(&nl, &config).await;
@@ -71,8 +73,9 @@ impl Guarded {
         }
     }
 
-    /// Removes the firewall rules after a failed start, and after [`Self::prepare`] also devices and BPF state, unless the
-    /// host had a bridge before. State files stay, as they contain the peer name.
+    /// Removes the firewall rules after a failed start, and after [`Self::prepare`] also devices
+    /// and BPF state, unless the host had a bridge before. State files stay, as they contain the
+    /// peer name.
     pub async fn undo(&self, has_prepared: bool) {
         if self.bridge.is_some() {
             return;
@@ -100,8 +103,8 @@ impl Guarded {
         }
     }
 
-    /// Creates the bridge and the overlays, and restores the exposed addresses: those in `saved`, and those found on an
-    /// existing bridge.
+    /// Creates the bridge and the overlays, and restores the exposed addresses: those in `saved`,
+    /// and those found on an existing bridge.
     ///
     /// # Errors
     /// Fails if no overlay works, or if the back end that the settings name does not.
@@ -110,8 +113,8 @@ impl Guarded {
         node: &NodeHandle,
         store: &Arc<Store>,
         short_id: ShortId,
-        saved: &[expose::Exposed],
-    ) -> anyhow::Result<Prepared> {
+        saved: &[expose::ExposedAddress],
+    ) -> anyhow::Result<PreparedHost> {
         let nl = &self.nl;
         let mut config = self.config.clone();
 
@@ -141,10 +144,13 @@ impl Guarded {
             .context("cannot keep the containers with network policy closed")?;
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
 
-        // The mark tells a launch that finds none of weave's files whether this host has a password.
+        // The mark tells a launch that finds none of weave's files whether this host has a
+        // password.
         let marked = async {
             let bridge = nl.link(&config.options.weave_bridge).await?;
-            Mark::Encrypted.set(nl, &bridge, config.is_encrypted).await
+            DeviceMark::Encrypted
+                .set(nl, &bridge, config.is_encrypted)
+                .await
         };
         if let Err(error) = marked.await {
             tracing::warn!(%error, "the bridge's encryption mark was not updated");
@@ -155,11 +161,12 @@ impl Guarded {
             .as_ref()
             .is_some_and(|link| link.mtu != mtu.bytes())
         {
-            // The operator has asked for another MTU, or the MTU that the containers have is unusable.
+            // The operator has asked for another MTU, or the MTU that the containers have is
+            // unusable.
             set_guest_mtu(nl, &config.options.weave_bridge, mtu.bytes());
         }
 
-        let esp = Esp::adopt(nl, &config, &overlays).await;
+        let esp = EspManager::adopt(nl, &config, &overlays).await;
         let mut inherited = overlays
             .backend()
             .map(|backend| backend.inherited_next_hops())
@@ -204,12 +211,12 @@ impl Guarded {
 
         let (sender, commands) = mpsc::unbounded_channel();
         let exposure = Exposure::restore(nl, node, &config, &traffic_rules, store, exposed).await?;
-        let shared = Shared {
+        let shared = SharedHost {
             has_port_programs: overlays.programs().is_some(),
             exposure,
             resolver: Default::default(),
             firewall: Firewall::new(self.port_rules.clone(), traffic_rules),
-            policy: Kernel::new(&config),
+            policy: KernelPolicy::new(&config),
             config,
             nl: nl.clone(),
             node: node.clone(),
@@ -221,7 +228,7 @@ impl Guarded {
             backlog: 0.into(),
         };
 
-        Ok(Prepared {
+        Ok(PreparedHost {
             handle: HostHandle(Arc::new(shared)),
             commands,
             overlays,
@@ -230,12 +237,13 @@ impl Guarded {
         })
     }
 
-    /// Returns the addresses that the bridge has to have, and moves the containers to the current IPv6 range.
+    /// Returns the addresses that the bridge has to have, and moves the containers to the current
+    /// IPv6 range.
     async fn find_exposed(
         &self,
         config: &Config,
-        saved: &[expose::Exposed],
-    ) -> Result<Vec<expose::Exposed>, NetError> {
+        saved: &[expose::ExposedAddress],
+    ) -> Result<Vec<expose::ExposedAddress>, NetError> {
         let on_bridge = match &self.bridge {
             Some(link) => expose::addresses(&self.nl, link).await?,
             None => Vec::new(),
@@ -244,7 +252,8 @@ impl Guarded {
         let rules = gateway::rules(self.nl.ns()).await.unwrap_or_default();
         let exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
 
-        // Names are registered for the addresses that containers have, so those of the old range must be gone by then.
+        // Names are registered for the addresses that containers have, so those of the old range
+        // must be gone by then.
         let new = config.ipv6;
         let change = RangeChange { old, new };
         if let Err(error) = change.apply(&self.nl, &config.options.weave_bridge).await {
@@ -254,7 +263,8 @@ impl Guarded {
     }
 }
 
-/// Determines the MTU from this host's interfaces: the lowest MTU of those that lead to other hosts, or else of all.
+/// Determines the MTU from this host's interfaces: the lowest MTU of those that lead to other
+/// hosts, or else of all.
 async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     let addresses = underlay::addresses(nl).await?;
     let links = nl.links().await?;
@@ -288,7 +298,7 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     // With both families, IPv4 is assumed.
     let ipv6 = lowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
     let sealed = config.is_encrypted;
-    Ok(Mtu::auto(lowest, Headers { ipv6, sealed }))
+    Ok(Mtu::auto(lowest, SleeveHeaders { ipv6, sealed }))
 }
 
 /// Returns the reason why containers cannot have IPv6 addresses.
@@ -304,7 +314,7 @@ async fn obstacle_to_ipv6(nl: &Netlink, mtu: &Mtu) -> Option<String> {
         .then(|| format!("they need an MTU of {needed} bytes, and it is {bytes} ({reason})"))
 }
 
-impl Prepared {
+impl PreparedHost {
     /// Returns the handle through which other tasks reach the host.
     #[must_use]
     pub fn handle(&self) -> &HostHandle {
@@ -317,20 +327,21 @@ impl Prepared {
         &self.paths
     }
 
-    /// Starts the tasks. When this returns, the state of the host is in the node's queue. `started` is the origin of the
-    /// node's clock; `dns` is told the addresses of the host; `on_deleted` gets the name of each port that is deleted.
+    /// Starts the tasks. When this returns, the state of the host is in the node's queue. `started`
+    /// is the origin of the node's clock; `dns` is told the addresses of the host; `on_deleted`
+    /// gets the name of each port that is deleted.
     ///
     /// # Errors
     /// Fails if the kernel's notifications cannot be received, or a thread cannot be started.
     pub async fn run(
         self,
         started: Instant,
-        dns: Option<weave_dns_server::server::Handle>,
+        dns: Option<weave_dns_server::server::DnsServerHandle>,
         on_deleted: impl Fn(&str) + Send + Sync + 'static,
-    ) -> anyhow::Result<(Running, PathDriver)> {
+    ) -> anyhow::Result<(RunningHost, PathDriver)> {
         let host = &self.handle.0;
         let driver = PathDriver::new(Arc::clone(host), &self.overlays)?;
-        let watcher = Watcher::open(host.nl.ns()).await?;
+        let watcher = KernelWatcher::open(host.nl.ns()).await?;
 
         let parts = (self.overlays, self.esp, self.paths.mtu.bytes());
         let ports = Ports::new(Box::new(on_deleted));
@@ -355,7 +366,7 @@ impl Prepared {
         }
 
         let worker = own_thread::spawn("reconciler", worker.run(watcher, self.commands))?;
-        let running = Running {
+        let running = RunningHost {
             handle: self.handle,
             worker,
             others,
@@ -364,8 +375,9 @@ impl Prepared {
     }
 }
 
-impl Running {
-    /// Completes if the host can no longer be followed. Cancel-safe; [`Self::stop`] must not be called afterwards.
+impl RunningHost {
+    /// Completes if the host can no longer be followed. Cancel-safe; [`Self::stop`] must not be
+    /// called afterwards.
     pub async fn failure(&mut self) -> anyhow::Error {
         match (&mut self.worker).await {
             Ok(Ok(())) => anyhow::anyhow!("the task for the host has ended"),
@@ -374,14 +386,14 @@ impl Running {
         }
     }
 
-    /// Ends the tasks, and the exchange of frames with other hosts unless `keeps_traffic` is set. The [`PathDriver`] must
-    /// have been dropped, as it keeps sleeve running.
+    /// Ends the tasks, and the exchange of frames with other hosts unless `keeps_traffic` is set.
+    /// The [`PathDriver`] must have been dropped, as it keeps sleeve running.
     ///
     /// # Errors
     /// Fails if the kernel refuses to stop.
     pub async fn stop(mut self, keeps_traffic: bool) -> anyhow::Result<()> {
         self.others.shutdown().await;
-        self.handle.0.send(Command::Stop(keeps_traffic));
+        self.handle.0.send(WorkerCommand::Stop(keeps_traffic));
         self.worker.await.context(WORKER_PANICKED)?
     }
 }

@@ -1,7 +1,7 @@
 //! TCP streams that carry sleeve's packets where UDP does not pass (wire.md 14.1).
 //!
-//! States of a peer's stream: *opening* until both ends have sent an empty packet, *open*, and *ended*
-//! after the first error.
+//! States of a peer's stream: *opening* until both ends have sent an empty packet, *open*, and
+//! *ended* after the first error.
 //!
 //! Invariants: a peer has at most one stream, and a ticket is redeemed at most once.
 
@@ -10,14 +10,14 @@ use std::io;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_node_handle::NodeHandle;
 use weave_overlay::sleeve::stream::StreamQueue;
 use weave_paths::PathInput;
 use weave_transport::Stream;
 use weave_types::name::PeerName;
 
-use crate::overlays::Sleeve;
+use crate::overlays::SharedSleeve;
 
 /// Length of the buffer for received packets, in bytes. It exceeds that of the longest packet.
 const BUFFER_LEN: usize = 128 << 10;
@@ -43,18 +43,19 @@ impl Streams {
     pub(crate) fn start(
         &mut self,
         peer: PeerName,
-        sleeve: Sleeve,
+        sleeve: SharedSleeve,
         node: NodeHandle,
         stream: impl Future<Output = io::Result<Stream>> + Send + 'static,
     ) {
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let tell = |input| node.tell(Input::Path(input));
+            let tell = |input| node.tell(NodeInput::Path(input));
             let state = sleeve.engine().peer(peer);
             let carry = async {
                 let mut stream = stream.await?;
 
-                // Each end begins with an empty packet, so the dialling end learns that its ticket was accepted.
+                // Each end begins with an empty packet, so the dialling end learns that its ticket
+                // was accepted.
                 stream.writer.write_u16(0).await?;
                 stream.reader.read_u16().await?;
 
@@ -90,7 +91,7 @@ impl Streams {
 /// Moves packets in both directions until the stream fails.
 async fn carry(
     peer: PeerName,
-    sleeve: &Sleeve,
+    sleeve: &SharedSleeve,
     queue: &StreamQueue,
     mut stream: Stream,
 ) -> io::Result<()> {
@@ -107,7 +108,8 @@ async fn carry(
         while stream.reader.read_buf(&mut buffer).await? > 0 {
             let used = sleeve.engine().receive(peer, &mut buffer);
             buffer.drain(..used);
-            // Yield, so that a busy stream starves neither the other direction nor the gossip tasks.
+            // Yield, so that a busy stream starves neither the other direction nor the gossip
+            // tasks.
             tokio::task::yield_now().await;
         }
         Err(io::ErrorKind::UnexpectedEof.into())

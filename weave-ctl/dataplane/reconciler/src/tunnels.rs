@@ -1,8 +1,9 @@
-//! Keeps the kernel's IPsec states and policies in line with the ESP tunnels of this host (docs/reference/encryption.md). A tunnel
-//! exists before the first VXLAN packet to its peer, and until after the last.
+//! Keeps the kernel's IPsec states and policies in line with the ESP tunnels of this host
+//! (docs/reference/encryption.md). A tunnel exists before the first VXLAN packet to its peer, and
+//! until after the last.
 //!
-//! Missing policies are restored, but missing states never are, because their sequence numbers would repeat: the tunnel
-//! is reported as lost instead.
+//! Missing policies are restored, but missing states never are, because their sequence numbers
+//! would repeat: the tunnel is reported as lost instead.
 
 pub(crate) mod table;
 
@@ -11,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use weave_common::esp::LANES;
-use weave_linux::xfrm::{Direction, State, Xfrm};
+use weave_linux::xfrm::{Direction, EspState, Xfrm};
 use weave_linux::{NetError, Netns};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::secrets;
@@ -22,39 +23,40 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::repairs::Repairs;
-use table::{Owner, Selector, Session, Table, Tunnel};
+use table::{Selector, Tunnel, TunnelOwner, TunnelSession, TunnelTable};
 
 /// Criterion by which the kernel tells the packets of a tunnel from those of others.
 #[derive(Clone, Copy)]
-pub(crate) enum Mode {
+pub(crate) enum TunnelMode {
     /// By a slot of its own, and by the label of this short ID at the xfrm device.
     Device { short_id: u16 },
-    /// By the peer's address, in slot 0. Decrypted packets pass the host's stack to this VXLAN port.
+    /// By the peer's address, in slot 0. Decrypted packets pass the host's stack to this VXLAN
+    /// port.
     Address { inbound_port: u16 },
 }
 
 /// Tunnel that is to be opened.
 pub(crate) struct NewTunnel {
-    pub(crate) owner: Owner,
+    pub(crate) owner: TunnelOwner,
     pub(crate) peer: PeerName,
     pub(crate) secret: SessionKey,
     /// Address of this host.
     pub(crate) local: IpAddr,
     /// Address of the peer, with the UDP port of outbound VXLAN.
     pub(crate) remote: SocketAddr,
-    /// See [`State::ports`].
+    /// See [`EspState::ports`].
     pub(crate) ports: Option<[u16; 2]>,
-    pub(crate) mode: Mode,
+    pub(crate) mode: TunnelMode,
 }
 
 /// Reason why a tunnel cannot be opened or activated.
-pub(crate) enum Failure {
+pub(crate) enum TunnelFailure {
     /// Other keys may work.
     SpiTaken,
     Unusable(String),
 }
 
-impl Failure {
+impl TunnelFailure {
     pub(crate) fn because(why: &str) -> Self {
         Self::Unusable(why.to_owned())
     }
@@ -70,7 +72,7 @@ impl Failure {
     }
 }
 
-impl From<NetError> for Failure {
+impl From<NetError> for TunnelFailure {
     fn from(error: NetError) -> Self {
         Self::of(&error)
     }
@@ -80,9 +82,9 @@ impl From<NetError> for Failure {
 #[derive(Default)]
 pub(crate) struct TunnelCheck {
     /// Tunnels with a key that has protected enough packets.
-    pub(crate) worn: Vec<Owner>,
+    pub(crate) worn: Vec<TunnelOwner>,
     /// Tunnels whose states were deleted by another program.
-    pub(crate) lost: Vec<Owner>,
+    pub(crate) lost: Vec<TunnelOwner>,
     /// Number of such states, also of closed tunnels: probes may have noticed the damage first.
     pub(crate) deleted_states: usize,
     pub(crate) repairs: Repairs,
@@ -92,7 +94,7 @@ pub(crate) struct TunnelCheck {
 pub(crate) struct Tunnels {
     xfrm: Xfrm,
     own_name: PeerName,
-    table: Table,
+    table: TunnelTable,
 }
 
 impl Tunnels {
@@ -100,7 +102,7 @@ impl Tunnels {
     pub(crate) async fn adopt(ns: &Netns, own_name: PeerName) -> Result<Self, NetError> {
         let xfrm = Xfrm::open(ns).await?;
         let states = xfrm.states()?.into_iter().map(|(state, _)| state).collect();
-        let table = Table::adopt(states, xfrm.policies()?);
+        let table = TunnelTable::adopt(states, xfrm.policies()?);
         Ok(Self {
             xfrm,
             own_name,
@@ -130,7 +132,7 @@ impl Tunnels {
             .collect()
     }
 
-    pub(crate) fn states(&self) -> impl Iterator<Item = &State> {
+    pub(crate) fn states(&self) -> impl Iterator<Item = &EspState> {
         self.table.tunnels.iter().flat_map(|tunnel| &tunnel.states)
     }
 
@@ -142,23 +144,24 @@ impl Tunnels {
             .any(|tunnel| tunnel.selector == selector && tunnel.spis.len() == usize::from(LANES))
     }
 
-    /// Prepares to decrypt. `announced` is the key for Weave Net; those of other tunnels follow from the secret.
+    /// Prepares to decrypt. `announced` is the key for Weave Net; those of other tunnels follow
+    /// from the secret.
     pub(crate) fn open(
         &mut self,
         now: Now,
         new: NewTunnel,
         announced: Option<KeyParameters>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TunnelFailure> {
         let slot = match new.mode {
-            Mode::Device { .. } => self.table.assign_slot(new.remote),
-            Mode::Address { .. } => {
+            TunnelMode::Device { .. } => self.table.assign_slot(new.remote),
+            TunnelMode::Address { .. } => {
                 (!self.table.is_address_taken(new.remote, new.peer)).then_some(0)
             }
         };
-        let slot =
-            slot.ok_or_else(|| Failure::because("another peer with ESP has the same address"))?;
+        let slot = slot
+            .ok_or_else(|| TunnelFailure::because("another peer with ESP has the same address"))?;
 
-        let outbound = State {
+        let outbound = EspState {
             direction: Direction::Out,
             local: new.local,
             remote: new.remote,
@@ -167,16 +170,16 @@ impl Tunnels {
             ports: new.ports,
             spi: 0,
         };
-        let mut inbound = State {
+        let mut inbound = EspState {
             direction: Direction::In,
             ..outbound
         };
         match new.mode {
-            Mode::Device { short_id } => inbound.short_id = Some(short_id),
-            Mode::Address { inbound_port } => inbound.remote.set_port(inbound_port),
+            TunnelMode::Device { short_id } => inbound.short_id = Some(short_id),
+            TunnelMode::Address { inbound_port } => inbound.remote.set_port(inbound_port),
         }
 
-        let session = Session {
+        let session = TunnelSession {
             owner: new.owner,
             peer: new.peer,
             secret: new.secret,
@@ -193,13 +196,14 @@ impl Tunnels {
         Ok(written?)
     }
 
-    /// Begins to encrypt, and returns the slot; `None` if the tunnel is not open. `announced` is the key of Weave Net.
+    /// Begins to encrypt, and returns the slot; `None` if the tunnel is not open. `announced` is
+    /// the key of Weave Net.
     pub(crate) fn activate(
         &mut self,
         now: Now,
-        owner: Owner,
+        owner: TunnelOwner,
         announced: Option<KeyParameters>,
-    ) -> Result<Option<u16>, Failure> {
+    ) -> Result<Option<u16>, TunnelFailure> {
         let Some(tunnel) = self
             .table
             .tunnels
@@ -242,8 +246,8 @@ impl Tunnels {
         self.table.close(now, session);
     }
 
-    /// Removes the closed tunnels whose policies would stop unencrypted VXLAN with `remote`. Returns whether there were any.
-    /// The next [`Tunnels::check`] deletes them in the kernel.
+    /// Removes the closed tunnels whose policies would stop unencrypted VXLAN with `remote`.
+    /// Returns whether there were any. The next [`Tunnels::check`] deletes them in the kernel.
     pub(crate) fn remove(&mut self, remote: SocketAddr) -> bool {
         let tunnels = &mut self.table.tunnels;
         let before = tunnels.len();
@@ -251,13 +255,14 @@ impl Tunnels {
         tunnels.len() < before
     }
 
-    /// Deletes all tunnels. The caller must have stopped all VXLAN traffic, which would otherwise leave unencrypted.
+    /// Deletes all tunnels. The caller must have stopped all VXLAN traffic, which would otherwise
+    /// leave unencrypted.
     pub(crate) fn clear(self) -> Result<(), NetError> {
         self.xfrm.clear()
     }
 
-    /// Restores policies, and deletes the closed tunnels that none of `hops` has needed within `grace`. A key is worn after
-    /// [`MAX_PACKETS_PER_KEY`].
+    /// Restores policies, and deletes the closed tunnels that none of `hops` has needed within
+    /// `grace`. A key is worn after [`MAX_PACKETS_PER_KEY`].
     pub(crate) fn check(
         &mut self,
         now: Now,
@@ -338,11 +343,11 @@ fn set_policies(xfrm: &Xfrm, tunnel: &Tunnel) -> Result<(), NetError> {
 /// Adds all states of one direction, or none. They differ from `template` in their SPI.
 fn add_states(
     xfrm: &Xfrm,
-    session: &Session,
-    template: State,
+    session: &TunnelSession,
+    template: EspState,
     receiver: PeerName,
     announced: Option<KeyParameters>,
-) -> Result<Vec<State>, NetError> {
+) -> Result<Vec<EspState>, NetError> {
     fn refused() -> NetError {
         NetError::kernel("derive a key for ESP", std::io::ErrorKind::InvalidInput)
     }
@@ -350,12 +355,12 @@ fn add_states(
     let mut added = Vec::new();
     let result = secrets::with_wiped_stack(|| -> Result<(), NetError> {
         let lanes = match session.owner {
-            Owner::Weave(id) => lane_parameters(&session.secret, id.encapsulation, receiver),
-            Owner::WeaveNet(_) => announced.map(|parameters| vec![parameters]),
+            TunnelOwner::Weave(id) => lane_parameters(&session.secret, id.encapsulation, receiver),
+            TunnelOwner::WeaveNet(_) => announced.map(|parameters| vec![parameters]),
         };
         for parameters in lanes.ok_or_else(refused)? {
             let key = derive_key(&parameters, &session.secret, receiver).ok_or_else(refused)?;
-            let state = State {
+            let state = EspState {
                 spi: parameters.spi,
                 ..template
             };

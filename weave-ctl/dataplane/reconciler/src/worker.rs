@@ -1,7 +1,9 @@
-//! The task that owns the kernel's side of the data path. It waits for netlink and BPF, but for no other program.
+//! The task that owns the kernel's side of the data path. It waits for netlink and BPF, but for no
+//! other program.
 //!
-//! The task has a thread of its own, because a system call can take seconds: the kernel verifies a BPF program at its first use,
-//! loads modules for the first IPsec state, and may reset a network card for XDP.
+//! The task has a thread of its own, because a system call can take seconds: the kernel verifies a
+//! BPF program at its first use, loads modules for the first IPsec state, and may reset a network
+//! card for XDP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -16,43 +18,46 @@ use weave_api_types::Report;
 use weave_linux::bridge::is_port;
 use weave_linux::link::{Link, container_bridges};
 use weave_linux::named_bridge::{self, veth};
-use weave_linux::watch::{Change, Watcher};
+use weave_linux::watch::{KernelChange, KernelWatcher};
 use weave_linux::{NetError, bandwidth, underlay};
-use weave_mesh::core::Input as MeshInput;
-use weave_mesh::targets::Families;
+use weave_mesh::core::MeshInput;
+use weave_mesh::targets::HostAddressFamilies;
 use weave_node::policy::{PolicyInput, PolicyOutput};
-use weave_node::{AddressUse, Input, NodeReport};
+use weave_node::{AddressUse, NodeInput, NodeReport};
 use weave_overlay::fastdp::datapath::{Datapath, DatapathError};
 use weave_overlay::fastdp::esp::GRACE;
-use weave_paths::{KernelCommand, NewPath, PathInput, Protection, SessionId};
-use weave_policy::world::Exemption;
+use weave_paths::{KernelCommand, NewPath, PathInput, SessionId, VxlanProtection};
+use weave_policy::world::EgressExemption;
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::next_multiple;
 
-use crate::devices::Devices;
+use crate::devices::BridgeState;
 use crate::driver::NewTables;
 use crate::drops::DropHistory;
-use crate::esp::Esp;
+use crate::esp::EspManager;
 use crate::external::ExternalSubnets;
-use crate::failures::Failures;
-use crate::gateways::{Gateways, Surroundings};
-use crate::handle::Shared;
+use crate::failures::HostFailures;
+use crate::gateways::{GatewayContext, Gateways};
+use crate::handle::SharedHost;
 use crate::overlays::Overlays;
 use crate::ports::{Ports, polling_interval};
 use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
 use crate::secondary::{PendingInterface, SecondaryPorts};
-use crate::tunnels::table::Owner;
+use crate::tunnels::table::TunnelOwner;
 use crate::{PortHold, Repairs};
 
 /// Maximum number of changes that are handled before the next command.
 const MAX_CHANGES: usize = 64;
-/// Interval at which the multicast filters are confirmed, and the BPF maps may be compared with their expected content.
+/// Interval at which the multicast filters are confirmed, and the BPF maps may be compared with
+/// their expected content.
 const CHECK_MAPS: Duration = Duration::from_secs(1);
-/// Interval at which the BPF clock advances (MAC addresses age by it), and drops and ESP tunnels are checked.
+/// Interval at which the BPF clock advances (MAC addresses age by it), and drops and ESP tunnels
+/// are checked.
 const CLOCK_STEP: Duration = Duration::from_secs(5);
-/// Interval between reconciliations if no notification arrives. The kernel does not report detached programs.
+/// Interval between reconciliations if no notification arrives. The kernel does not report detached
+/// programs.
 const RECONCILE: Duration = Duration::from_secs(5);
 /// Longest interval between checks of the programs at ports, which takes two requests for each.
 const MAX_PORT_CHECK: Duration = Duration::from_secs(30);
@@ -60,8 +65,8 @@ const MAX_PORT_CHECK: Duration = Duration::from_secs(30);
 const RECONCILE_DELAY: Duration = Duration::from_millis(200);
 /// Interval at which old MAC addresses are deleted (wire.md 6.9).
 const SWEEP: Duration = Duration::from_secs(60);
-/// Delay of the first deletion, so that MAC addresses adopted from an earlier daemon have time to be seen again. It is
-/// one minute longer than their maximum age.
+/// Delay of the first deletion, so that MAC addresses adopted from an earlier daemon have time to
+/// be seen again. It is one minute longer than their maximum age.
 const FIRST_SWEEP: Duration = Duration::from_secs(660);
 /// Interval at which all underlay routes are looked up, even without a notification.
 const RESOLVE: Duration = Duration::from_secs(60);
@@ -70,7 +75,7 @@ const RESOLVE: Duration = Duration::from_secs(60);
 const IPVS_DEVICE: &str = "kube-ipvs0";
 
 /// Work for the worker.
-pub(crate) enum Command {
+pub(crate) enum WorkerCommand {
     Kernel(Box<KernelCommand>),
     Tables(NewTables),
     Policy(PolicyOutput),
@@ -85,9 +90,11 @@ pub(crate) enum Command {
     Networks,
     /// As [`Self::Networks`], and answers whether the port with this interface index is isolated.
     Isolate(u32, oneshot::Sender<anyhow::Result<()>>),
-    /// As [`Self::Networks`], and answers with Docker's bridge once that works as the gateway with this address.
+    /// As [`Self::Networks`], and answers with Docker's bridge once that works as the gateway with
+    /// this address.
     OpenGateway(Cidr, oneshot::Sender<anyhow::Result<Link>>),
-    /// Applies the latest addresses that each host may use. As a command, it precedes the tables and ports that need them.
+    /// Applies the latest addresses that each host may use. As a command, it precedes the tables
+    /// and ports that need them.
     Allowed,
     AddressUse(AddressUse),
     GiveUpLease(oneshot::Sender<anyhow::Result<()>>),
@@ -110,7 +117,8 @@ struct Deadlines {
     resolve: Now,
 }
 
-/// Returns whether a periodic task is due, and if so moves its deadline to the next multiple of `interval`.
+/// Returns whether a periodic task is due, and if so moves its deadline to the next multiple of
+/// `interval`.
 fn take_due(deadline: &mut Now, now: Now, interval: Duration) -> bool {
     if *deadline > now {
         return false;
@@ -122,21 +130,21 @@ fn take_due(deadline: &mut Now, now: Now, interval: Duration) -> bool {
 
 /// State of the worker: the parts, and when each is due.
 pub(crate) struct Worker {
-    host: Arc<Shared>,
+    host: Arc<SharedHost>,
     overlays: Overlays,
-    devices: Devices,
+    devices: BridgeState,
     ports: Ports,
     secondary: SecondaryPorts,
     gateways: Gateways,
     routes: Routes,
     external: ExternalSubnets,
-    esp: Esp,
-    dns: Option<weave_dns_server::server::Handle>,
+    esp: EspManager,
+    dns: Option<weave_dns_server::server::DnsServerHandle>,
     /// Addresses of this host, as last seen.
     addresses: BTreeSet<IpAddr>,
     /// Those among them that belong to [`IPVS_DEVICE`].
     virtual_servers: Vec<IpAddr>,
-    failures: Failures,
+    failures: HostFailures,
     drops: DropHistory,
     due: Deadlines,
     started: Instant,
@@ -145,19 +153,20 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Creates the worker. `started` is the origin of the node's clock, so that both wake up together.
+    /// Creates the worker. `started` is the origin of the node's clock, so that both wake up
+    /// together.
     pub(crate) fn new(
-        host: Arc<Shared>,
-        (overlays, esp, mtu): (Overlays, Esp, u32),
+        host: Arc<SharedHost>,
+        (overlays, esp, mtu): (Overlays, EspManager, u32),
         ports: Ports,
-        dns: Option<weave_dns_server::server::Handle>,
+        dns: Option<weave_dns_server::server::DnsServerHandle>,
         started: Instant,
     ) -> Self {
         Self {
             host,
             clock_base: overlays.programs().map_or(0, Datapath::clock_s),
             overlays,
-            devices: Devices::new(mtu),
+            devices: BridgeState::new(mtu),
             ports,
             secondary: SecondaryPorts::new(dns.clone()),
             gateways: Gateways::default(),
@@ -167,7 +176,7 @@ impl Worker {
             esp,
             dns,
             addresses: BTreeSet::new(),
-            failures: Failures::default(),
+            failures: HostFailures::default(),
             drops: DropHistory::default(),
             due: Deadlines {
                 sweep: FIRST_SWEEP,
@@ -184,17 +193,17 @@ impl Worker {
     /// Adopts the state of the host and tells the node of it.
     pub(crate) async fn start(&mut self) {
         if let Some(until) = crate::lease::inherited(&mut self.overlays) {
-            self.host.node.tell(Input::Lease(until)).await;
+            self.host.node.tell(NodeInput::Lease(until)).await;
         }
         self.reconcile().await;
         self.on_addresses().await;
     }
 
-    /// Runs until [`Command::Stop`].
+    /// Runs until [`WorkerCommand::Stop`].
     pub(crate) async fn run(
         mut self,
-        mut watcher: Watcher,
-        mut commands: mpsc::UnboundedReceiver<Command>,
+        mut watcher: KernelWatcher,
+        mut commands: mpsc::UnboundedReceiver<WorkerCommand>,
     ) -> anyhow::Result<()> {
         let mut listeners = self.host.listeners.subscribe();
         listeners.mark_changed();
@@ -204,13 +213,14 @@ impl Worker {
             tokio::select! {
                 command = commands.recv() => {
                     self.host.backlog.fetch_sub(1, Ordering::Relaxed);
-                    // A command may depend on a change of an interface that its sender has just made.
-                    if !matches!(command, Some(Command::Kernel(_) | Command::Tables(_) | Command::Allowed)) {
+                    // A command may depend on a change of an interface that its sender has just
+                    // made.
+                    if !matches!(command, Some(WorkerCommand::Kernel(_) | WorkerCommand::Tables(_) | WorkerCommand::Allowed)) {
                         self.on_waiting_changes(&mut watcher).await?;
                     }
                     match command {
                         None => break true,
-                        Some(Command::Stop(keeps_traffic)) => break keeps_traffic,
+                        Some(WorkerCommand::Stop(keeps_traffic)) => break keeps_traffic,
                         Some(command) => {
                             let done = self.execute(command).await;
                             self.record_failure(done);
@@ -237,29 +247,30 @@ impl Worker {
         };
 
         if !keeps_traffic {
-            // Sleeve's threads also send VXLAN packets, so they must stop before the ESP tunnels are removed.
+            // Sleeve's threads also send VXLAN packets, so they must stop before the ESP tunnels
+            // are removed.
             self.overlays.stop()?;
             self.esp.clear(&self.host.nl).await?;
         }
         Ok(())
     }
 
-    async fn execute(&mut self, command: Command) -> anyhow::Result<()> {
+    async fn execute(&mut self, command: WorkerCommand) -> anyhow::Result<()> {
         let host = &self.host;
         let now = self.now();
 
         match command {
-            Command::Kernel(command) => return self.change_kernel(*command).await,
-            Command::Tables(new) => {
+            WorkerCommand::Kernel(command) => return self.change_kernel(*command).await,
+            WorkerCommand::Tables(new) => {
                 let tables = new.lock().unwrap_or_else(PoisonError::into_inner).take();
                 return tables.map_or(Ok(()), |tables| self.overlays.set_tables(tables));
             }
-            Command::Policy(PolicyOutput::Sources(free)) => {
+            WorkerCommand::Policy(PolicyOutput::Sources(free)) => {
                 self.secondary.set_free_sources(host, free.clone()).await;
                 self.ports
                     .set_free_sources(&host.config, &mut self.overlays, free);
             }
-            Command::Policy(output) => {
+            WorkerCommand::Policy(output) => {
                 // The filters find the maps of the fast path by their pins.
                 let is_first =
                     matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
@@ -272,7 +283,7 @@ impl Worker {
                 host.policy.send(output);
                 pinned.transpose()?;
             }
-            Command::Admit(port, answer) => {
+            WorkerCommand::Admit(port, answer) => {
                 let admitted = self.ports.admit(host, &mut self.overlays, &port).await;
                 let routed = if veth::is_adopted(&port.name) {
                     self.gateways.route(host).await
@@ -283,17 +294,17 @@ impl Worker {
                 drop(answer.send(admitted));
                 return routed;
             }
-            Command::AdoptSecondary(port, pending, answer) => drop(
+            WorkerCommand::AdoptSecondary(port, pending, answer) => drop(
                 answer.send(
                     self.secondary
                         .admit(host, &mut self.overlays, &port, pending)
                         .await,
                 ),
             ),
-            Command::ReleaseSecondary(port, answer) => {
+            WorkerCommand::ReleaseSecondary(port, answer) => {
                 drop(answer.send(self.secondary.release(host, &port).await))
             }
-            Command::Networks => {
+            WorkerCommand::Networks => {
                 let refreshed = self.ports.isolation.refresh(host, &mut self.overlays);
                 if refreshed.is_err() {
                     // The reconciliation closes the ports that cannot be isolated.
@@ -303,34 +314,35 @@ impl Worker {
                 let connected = self.reconcile_gateways().await;
                 return refreshed.and(connected).and(self.reserve_subnets().await);
             }
-            Command::OpenGateway(gateway, answer) => {
+            WorkerCommand::OpenGateway(gateway, answer) => {
                 drop(answer.send(self.open_gateway(gateway).await))
             }
-            Command::Isolate(ifindex, answer) => {
+            WorkerCommand::Isolate(ifindex, answer) => {
                 let isolated = self
                     .ports
                     .isolation
                     .confirm(host, &mut self.overlays, ifindex);
                 drop(answer.send(isolated));
             }
-            Command::Allowed => {
+            WorkerCommand::Allowed => {
                 let allowed = host.allowed.borrow().clone();
                 return self.overlays.set_allowed(allowed);
             }
-            Command::AddressUse(allowed) => {
-                // Ports are closed first: a new lease must not let an address pass that the host has lost.
+            WorkerCommand::AddressUse(allowed) => {
+                // Ports are closed first: a new lease must not let an address pass that the host
+                // has lost.
                 if self.ports.lease.set(allowed) {
                     self.due.reconcile = now;
                     self.ports.close_forbidden(host).await?;
                 }
                 return self.ports.lease.write(&mut self.overlays);
             }
-            Command::GiveUpLease(answer) => {
+            WorkerCommand::GiveUpLease(answer) => {
                 self.ports.lease.give_up();
                 let written = self.ports.lease.write(&mut self.overlays);
                 drop(answer.send(written.and(self.ports.close_forbidden(host).await)));
             }
-            Command::CheckIsolation(answer) => {
+            WorkerCommand::CheckIsolation(answer) => {
                 self.overlays.load_port_programs(&host.config);
                 let _ = answer.send(
                     self.overlays
@@ -339,11 +351,11 @@ impl Worker {
                         .map_err(str::to_owned),
                 );
             }
-            Command::Settle(answer) => drop(answer.send(())),
-            Command::Report(report, answer) => {
+            WorkerCommand::Settle(answer) => drop(answer.send(())),
+            WorkerCommand::Report(report, answer) => {
                 let _ = answer.send(self.complete_report(&report, now));
             }
-            Command::Stop(_) => {}
+            WorkerCommand::Stop(_) => {}
         }
 
         Ok(())
@@ -402,11 +414,13 @@ impl Worker {
                 }
             }
             KernelCommand::ActivateTunnel(id) => {
-                self.esp.activate(host, now, Owner::Weave(id), None).await
+                self.esp
+                    .activate(host, now, TunnelOwner::Weave(id), None)
+                    .await
             }
             KernelCommand::WeaveNetKey(conn, key) => {
                 self.esp
-                    .activate(host, now, Owner::WeaveNet(conn), Some(key))
+                    .activate(host, now, TunnelOwner::WeaveNet(conn), Some(key))
                     .await
             }
             KernelCommand::Close(session) => {
@@ -428,14 +442,14 @@ impl Worker {
         let host = &Arc::clone(&self.host);
         let now = self.now();
         if path.has_fast_path {
-            if let (Protection::WeaveNet(key), SessionId::Connection(conn)) =
+            if let (VxlanProtection::WeaveNet(key), SessionId::Connection(conn)) =
                 (&path.protection, session)
             {
                 self.esp
                     .open_for_weave_net(host, &self.overlays, now, conn, path, key)
                     .await;
             }
-            if matches!(path.protection, Protection::None) && self.esp.remove(path.remote) {
+            if matches!(path.protection, VxlanProtection::None) && self.esp.remove(path.remote) {
                 let checked = self.check_tunnels(GRACE).await;
                 self.record_failure(checked);
             }
@@ -449,7 +463,7 @@ impl Worker {
     }
 
     /// Handles the changes that the kernel has already reported.
-    async fn on_waiting_changes(&mut self, watcher: &mut Watcher) -> Result<(), NetError> {
+    async fn on_waiting_changes(&mut self, watcher: &mut KernelWatcher) -> Result<(), NetError> {
         for _ in 0..MAX_CHANGES {
             let Some(change) = watcher.next().now_or_never() else {
                 break;
@@ -459,8 +473,8 @@ impl Worker {
         Ok(())
     }
 
-    async fn on_change(&mut self, change: Change) {
-        if let Change::Link(link) = &change {
+    async fn on_change(&mut self, change: KernelChange) {
+        if let KernelChange::Link(link) = &change {
             let adopted = self
                 .secondary
                 .on_change(&self.host, &mut self.overlays, link)
@@ -480,13 +494,13 @@ impl Worker {
         let mut may_reach_more = false;
         if matches!(
             change,
-            Change::Link(_) | Change::LinkDeleted(_) | Change::Lost
+            KernelChange::Link(_) | KernelChange::LinkDeleted(_) | KernelChange::Lost
         ) {
             host.links_changed.notify_one();
         }
 
         match change {
-            Change::LinkDeleted(link) => {
+            KernelChange::LinkDeleted(link) => {
                 let is_part_of_gateway = link.is_gateway || named_bridge::is_link(&link);
                 let Link { index, name, .. } = *link;
                 self.secondary.on_deleted(host, index).await;
@@ -499,11 +513,11 @@ impl Worker {
                     self.route_gateways().await;
                 }
             }
-            Change::Link(link) if is_port(&link.name) => {
+            KernelChange::Link(link) if is_port(&link.name) => {
                 let bridge = self.devices.bridge();
                 is_broken = self.ports.on_change(host, overlays, bridge, &link).await;
             }
-            Change::Link(link) => {
+            KernelChange::Link(link) => {
                 let Link { index, name, .. } = *link;
                 is_broken = self.devices.is_ours(host, overlays, index, &name);
                 let is_underlay = overlays
@@ -516,16 +530,16 @@ impl Worker {
                     self.due.resolve = Now::ZERO;
                 }
             }
-            Change::Address | Change::Lost => {
+            KernelChange::Address | KernelChange::Lost => {
                 self.on_addresses().await;
                 self.route_gateways().await;
                 self.due.resolve = Now::ZERO;
             }
-            Change::Route => {
+            KernelChange::Route => {
                 self.due.resolve = Now::ZERO;
                 may_reach_more = self.routes.is_empty();
             }
-            Change::Neighbour { ip, oif, mac } => {
+            KernelChange::Neighbour { ip, oif, mac } => {
                 return self.routes.on_neighbour(host, ip, oif, mac).await;
             }
         }
@@ -536,14 +550,14 @@ impl Worker {
         if may_reach_more {
             self.host
                 .node
-                .tell(Input::Mesh(MeshInput::NetworkChanged))
+                .tell(NodeInput::Mesh(MeshInput::NetworkChanged))
                 .await;
         }
     }
 
     /// Tells the node and the DNS server the addresses of this host.
     async fn on_addresses(&mut self) {
-        let Shared {
+        let SharedHost {
             config, nl, node, ..
         } = &*self.host;
 
@@ -552,7 +566,8 @@ impl Worker {
         }
         let all = match underlay::addresses(nl).await {
             Ok(all) => all,
-            // The next change triggers another check, and TCP detects the loss of an address by itself.
+            // The next change triggers another check, and TCP detects the loss of an address by
+            // itself.
             Err(error) => return tracing::warn!(%error, "cannot list the addresses of this host"),
         };
 
@@ -573,12 +588,14 @@ impl Worker {
             Some(host) => vec![host],
             None => external.map(|(_, ip)| *ip).collect(),
         };
-        let families = Families {
+        let families = HostAddressFamilies {
             ipv4: sources.iter().any(IpAddr::is_ipv4),
             ipv6: sources.iter().any(IpAddr::is_ipv6),
         };
-        node.tell(Input::Mesh(MeshInput::Families(families))).await;
-        node.tell(Input::Path(PathInput::Addresses(sources))).await;
+        node.tell(NodeInput::Mesh(MeshInput::Families(families)))
+            .await;
+        node.tell(NodeInput::Path(PathInput::Addresses(sources)))
+            .await;
 
         let ipvs = links
             .iter()
@@ -593,9 +610,9 @@ impl Worker {
             all.into_iter().map(|(_, ip)| ip).collect(),
         );
         if !self.addresses.is_subset(&earlier) {
-            node.tell(Input::Mesh(MeshInput::NetworkChanged)).await;
+            node.tell(NodeInput::Mesh(MeshInput::NetworkChanged)).await;
         }
-        node.tell(Input::HostAddresses(self.addresses.clone()))
+        node.tell(NodeInput::HostAddresses(self.addresses.clone()))
             .await;
         self.tell_exemptions().await;
     }
@@ -605,20 +622,22 @@ impl Worker {
         let mut exemptions: BTreeMap<_, _> = self
             .virtual_servers
             .iter()
-            .map(|ip| (*ip, Exemption::VirtualServer))
+            .map(|ip| (*ip, EgressExemption::VirtualServer))
             .collect();
 
         for address in &self.addresses {
             if !self.virtual_servers.is_empty() {
-                exemptions.entry(*address).or_insert(Exemption::NodePorts);
+                exemptions
+                    .entry(*address)
+                    .or_insert(EgressExemption::NodePorts);
             }
             if let (IpAddr::V4(ip), Some(dns)) = (address, &self.dns)
                 && dns.serves_containers_at(*ip)
             {
                 let exemption = if dns.is_redirected_at(*ip) {
-                    Exemption::RedirectedDns
+                    EgressExemption::RedirectedDns
                 } else {
-                    Exemption::Dns
+                    EgressExemption::Dns
                 };
                 exemptions.insert(*address, exemption);
             }
@@ -626,7 +645,7 @@ impl Worker {
 
         self.host
             .node
-            .tell(Input::Policy(PolicyInput::Exemptions(exemptions)))
+            .tell(NodeInput::Policy(PolicyInput::Exemptions(exemptions)))
             .await;
     }
 
@@ -642,7 +661,7 @@ impl Worker {
         let now = self.now();
 
         if self.failures.take_retry(now) {
-            self.on_change(Change::Lost).await;
+            self.on_change(KernelChange::Lost).await;
             self.overlays.write_again()?;
         }
 
@@ -690,7 +709,8 @@ impl Worker {
             .await
     }
 
-    /// Repairs the ESP tunnels, and deletes the closed ones that no next hop has used within `grace`.
+    /// Repairs the ESP tunnels, and deletes the closed ones that no next hop has used within
+    /// `grace`.
     async fn check_tunnels(&mut self, grace: Duration) -> anyhow::Result<()> {
         // The next hops are read from the kernel, because the last update of them may have failed.
         let hops = self.overlays.backend().map(|backend| backend.next_hops());
@@ -698,7 +718,8 @@ impl Worker {
         Ok(self.esp.check(&self.host, self.now(), &hops, grace).await?)
     }
 
-    /// Logs a failure, after which everything is written again. No failure of the host ends the daemon.
+    /// Logs a failure, after which everything is written again. No failure of the host ends the
+    /// daemon.
     fn record_failure(&mut self, result: anyhow::Result<()>) {
         if let Err(error) = result {
             let error = format!("{error:#}");
@@ -711,8 +732,8 @@ impl Worker {
         self.due.reconcile = self.due.reconcile.min(self.now() + RECONCILE_DELAY);
     }
 
-    /// Compares the host's network with its expected state, and restores whatever another program (a network manager,
-    /// for example) has changed or deleted.
+    /// Compares the host's network with its expected state, and restores whatever another program
+    /// (a network manager, for example) has changed or deleted.
     async fn reconcile(&mut self) {
         let now = self.now();
         if !self.host.repairs.allows_repair() {
@@ -757,7 +778,7 @@ impl Worker {
             .networks()
             .context("the networks are unknown")?;
 
-        let mut around = Surroundings {
+        let mut around = GatewayContext {
             host: &self.host,
             overlays: &mut self.overlays,
             networks: &networks,
@@ -765,13 +786,14 @@ impl Worker {
         self.gateways.open(&mut around, gateway).await
     }
 
-    /// Leaves the gateways as an earlier daemon has made them until the node's table of networks is complete.
+    /// Leaves the gateways as an earlier daemon has made them until the node's table of networks is
+    /// complete.
     async fn reconcile_gateways(&mut self) -> anyhow::Result<()> {
         let Some(networks) = self.ports.isolation.networks() else {
             return Ok(());
         };
 
-        let mut around = Surroundings {
+        let mut around = GatewayContext {
             host: &self.host,
             overlays: &mut self.overlays,
             networks: &networks,
@@ -831,7 +853,8 @@ impl Worker {
             links = host.nl.links().await?;
         }
 
-        // Scan the secondary ports first, because the node treats the first scan of the weave ports as complete.
+        // Scan the secondary ports first, because the node treats the first scan of the weave ports
+        // as complete.
         let adopted = self.secondary.scan(host, overlays, now, &links).await;
         self.ports.scan(host, overlays, bridge.index, &links).await;
 

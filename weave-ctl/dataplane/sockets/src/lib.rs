@@ -1,13 +1,15 @@
 //! Listening sockets that stay open across restarts of the daemon (control.md 8.7).
 //!
-//! Every part of the daemon gets its listening sockets from [`open`], which returns the previous daemon's socket if
-//! there is one. Requests that arrived in between are still queued in it, and no other program could take its port.
+//! Every part of the daemon gets its listening sockets from [`open`], which returns the previous
+//! daemon's socket if there is one. Requests that arrived in between are still queued in it, and no
+//! other program could take its port.
 //!
-//! This crate is only the table of those sockets. Like the descriptors in it, the table belongs to the process. The
-//! daemon mirrors it to the standby process, which outlives the daemon. Until [`enable`] is called, nothing is held.
+//! This crate is only the table of those sockets. Like the descriptors in it, the table belongs to
+//! the process. The daemon mirrors it to the standby process, which outlives the daemon. Until
+//! [`enable`] is called, nothing is held.
 //!
-//! A socket is *claimed* while its [`Claim`] exists. Dropping the claim doesn't close the socket, because a daemon that
-//! exits drops all of them; [`release`] does.
+//! A socket is *claimed* while its [`SocketClaim`] exists. Dropping the claim doesn't close the
+//! socket, because a daemon that exits drops all of them; [`release`] does.
 
 pub mod ports;
 
@@ -26,12 +28,12 @@ use serde::{Deserialize, Serialize};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-static TABLE: Mutex<BTreeMap<Key, Entry>> = Mutex::new(BTreeMap::new());
+static TABLE: Mutex<BTreeMap<SocketKey, HeldSocket>> = Mutex::new(BTreeMap::new());
 static ON_CHANGE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
 /// What a socket is for. The next daemon finds the socket by this key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Key {
+pub enum SocketKey {
     /// TCP listener on the host.
     Tcp(SocketAddr),
     /// UDP socket on the host, and its index among the sockets that share the port.
@@ -40,8 +42,8 @@ pub enum Key {
     Unix(PathBuf),
     /// Unix stream listener of a Docker network driver.
     Plugin { path: PathBuf, has_ipam: bool },
-    /// Part of the DNS server inside a container, by the inode number of its network namespace. The number can't be
-    /// reused while the socket keeps the namespace alive.
+    /// Part of the DNS server inside a container, by the inode number of its network namespace. The
+    /// number can't be reused while the socket keeps the namespace alive.
     Container(u64, DnsPart),
 }
 
@@ -54,7 +56,7 @@ pub enum DnsPart {
     Redirect,
 }
 
-impl Key {
+impl SocketKey {
     /// Returns the file of a Unix socket.
     #[must_use]
     pub fn path(&self) -> Option<&Path> {
@@ -89,7 +91,7 @@ pub struct SocketFile {
 impl SocketFile {
     /// Returns the file that is at the key's path now.
     #[must_use]
-    pub fn of(key: &Key) -> Option<Self> {
+    pub fn of(key: &SocketKey) -> Option<Self> {
         let path = key.path()?.to_owned();
         let inode = path.symlink_metadata().ok()?.ino();
         Some(Self { path, inode })
@@ -109,7 +111,7 @@ impl SocketFile {
 
 /// A held socket.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct HeldSocket {
     /// Descriptor of the socket.
     pub socket: Arc<OwnedFd>,
     /// When the socket was inherited or its claim was dropped; `None` while it's claimed.
@@ -119,15 +121,15 @@ pub struct Entry {
 /// Proof that a part of the daemon serves a socket. Keep it as long as the socket.
 #[derive(Debug)]
 #[must_use]
-pub struct Claim {
-    key: Key,
+pub struct SocketClaim {
+    key: SocketKey,
     /// The table's copy; `None` if the socket isn't held.
     held: Option<Arc<OwnedFd>>,
     /// File to remove at the end. The standby process removes those of held sockets.
     file: Option<SocketFile>,
 }
 
-impl Drop for Claim {
+impl Drop for SocketClaim {
     fn drop(&mut self) {
         if let Some(file) = &self.file {
             file.remove();
@@ -143,7 +145,7 @@ impl Drop for Claim {
     }
 }
 
-fn table() -> MutexGuard<'static, BTreeMap<Key, Entry>> {
+fn table() -> MutexGuard<'static, BTreeMap<SocketKey, HeldSocket>> {
     TABLE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -154,9 +156,9 @@ fn changed() {
 }
 
 /// Starts to hold sockets, beginning with those of the previous daemon. `on_change` must not block.
-pub fn enable(inherited: Vec<(Key, OwnedFd)>, on_change: impl Fn() + Send + Sync + 'static) {
+pub fn enable(inherited: Vec<(SocketKey, OwnedFd)>, on_change: impl Fn() + Send + Sync + 'static) {
     for (key, socket) in inherited {
-        let entry = Entry {
+        let entry = HeldSocket {
             socket: Arc::new(socket),
             unclaimed_since: Some(Instant::now()),
         };
@@ -167,7 +169,7 @@ pub fn enable(inherited: Vec<(Key, OwnedFd)>, on_change: impl Fn() + Send + Sync
 
 /// Returns a copy of the table.
 #[must_use]
-pub fn snapshot() -> BTreeMap<Key, Entry> {
+pub fn snapshot() -> BTreeMap<SocketKey, HeldSocket> {
     table().clone()
 }
 
@@ -175,7 +177,7 @@ pub fn snapshot() -> BTreeMap<Key, Entry> {
 ///
 /// # Errors
 /// The error of `bind`, or that the process has no free descriptor.
-pub fn open<S>(key: Key, bind: impl Fn() -> io::Result<S>) -> io::Result<(S, Claim)>
+pub fn open<S>(key: SocketKey, bind: impl Fn() -> io::Result<S>) -> io::Result<(S, SocketClaim)>
 where
     S: From<OwnedFd> + Into<OwnedFd>,
 {
@@ -184,7 +186,7 @@ where
         let file = SocketFile::of(&key);
         return Ok((
             socket,
-            Claim {
+            SocketClaim {
                 key,
                 held: None,
                 file,
@@ -196,7 +198,7 @@ where
         Some(held) => held,
         None => {
             let held = Arc::new(bind_in_place_of_unclaimed(&key, bind)?.into());
-            let entry = Entry {
+            let entry = HeldSocket {
                 socket: Arc::clone(&held),
                 unclaimed_since: None,
             };
@@ -207,7 +209,7 @@ where
     changed();
 
     let copy = held.try_clone();
-    let claim = Claim {
+    let claim = SocketClaim {
         key,
         held: Some(held),
         file: None,
@@ -219,15 +221,15 @@ where
 ///
 /// # Errors
 /// If the address is not available.
-pub fn listen_tcp(address: SocketAddr) -> io::Result<(TcpListener, Claim)> {
-    open(Key::Tcp(address), || {
+pub fn listen_tcp(address: SocketAddr) -> io::Result<(TcpListener, SocketClaim)> {
+    open(SocketKey::Tcp(address), || {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         Ok(listener)
     })
 }
 
-fn claim(key: &Key) -> Option<Arc<OwnedFd>> {
+fn claim(key: &SocketKey) -> Option<Arc<OwnedFd>> {
     // Nobody can connect to a Unix socket whose file was deleted.
     if key.path().is_some_and(|path| !path.exists()) {
         return None;
@@ -239,8 +241,12 @@ fn claim(key: &Key) -> Option<Arc<OwnedFd>> {
     Some(Arc::clone(&entry.socket))
 }
 
-/// Binds a socket. After a change of options, a held socket with another address may still occupy the port.
-fn bind_in_place_of_unclaimed<S>(key: &Key, bind: impl Fn() -> io::Result<S>) -> io::Result<S> {
+/// Binds a socket. After a change of options, a held socket with another address may still occupy
+/// the port.
+fn bind_in_place_of_unclaimed<S>(
+    key: &SocketKey,
+    bind: impl Fn() -> io::Result<S>,
+) -> io::Result<S> {
     let mut deadline = Instant::now();
     loop {
         let error = match bind() {
@@ -258,9 +264,9 @@ fn bind_in_place_of_unclaimed<S>(key: &Key, bind: impl Fn() -> io::Result<S>) ->
     }
 }
 
-/// Stops holding the unclaimed sockets that `is_obsolete` selects, and returns them. Its second argument is how long
-/// the socket has been unclaimed.
-pub fn release(is_obsolete: impl Fn(&Key, Duration) -> bool) -> Vec<(Key, Entry)> {
+/// Stops holding the unclaimed sockets that `is_obsolete` selects, and returns them. Its second
+/// argument is how long the socket has been unclaimed.
+pub fn release(is_obsolete: impl Fn(&SocketKey, Duration) -> bool) -> Vec<(SocketKey, HeldSocket)> {
     let released: Vec<_> = table()
         .extract_if(.., |key, entry| {
             entry

@@ -1,28 +1,32 @@
 //! Finds out who occupies a port.
 //!
-//! Any user may bind weave's ports while they're free, and must not keep the daemon from starting that way. A port that
-//! root occupies is different: the administrator has decided so, and it may be another weave.
+//! Any user may bind weave's ports while they're free, and must not keep the daemon from starting
+//! that way. A port that root occupies is different: the administrator has decided so, and it may
+//! be another weave.
 
 use std::{fs, io};
 
 /// State of a listening TCP socket in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
 
-/// Returns whether `error` means that a user other than root occupies the TCP port at the end of `address`.
+/// Returns whether `error` means that a user other than root occupies the TCP port at the end of
+/// `address`.
 #[must_use]
 pub fn is_tcp_conflict_with_user(address: &str, error: &io::Error) -> bool {
     let Some(Ok(port)) = address.rsplit(':').next().map(str::parse) else {
         return false;
     };
 
-    // The user's socket may be missing from the list: the kernel omits TCP sockets that are only bound.
+    // The user's socket may be missing from the list: the kernel omits TCP sockets that are only
+    // bound.
     error.kind() == io::ErrorKind::AddrInUse
         && !sockets("tcp", port)
             .iter()
             .any(|socket| socket.is_listening && socket.uid == 0)
 }
 
-/// Returns the ID of a user other than root who has a socket on a UDP port in the calling thread's network namespace.
+/// Returns the ID of a user other than root who has a socket on a UDP port in the calling thread's
+/// network namespace.
 #[must_use]
 pub fn unprivileged_udp_user(port: u16) -> Option<u32> {
     sockets("udp", port)
@@ -31,13 +35,13 @@ pub fn unprivileged_udp_user(port: u16) -> Option<u32> {
         .find(|uid| *uid != 0)
 }
 
-struct Socket {
+struct ProcNetSocket {
     port: u16,
     is_listening: bool,
     uid: u32,
 }
 
-fn sockets(protocol: &str, port: u16) -> Vec<Socket> {
+fn sockets(protocol: &str, port: u16) -> Vec<ProcNetSocket> {
     let mut found = Vec::new();
     for family in ["", "6"] {
         let table = fs::read_to_string(format!("/proc/thread-self/net/{protocol}{family}"))
@@ -53,13 +57,13 @@ fn sockets(protocol: &str, port: u16) -> Vec<Socket> {
 }
 
 /// Parses a line of a table in `/proc/net` (proc_net(5)).
-fn parse(line: &str) -> Option<Socket> {
+fn parse(line: &str) -> Option<ProcNetSocket> {
     let columns: Vec<_> = line.split_whitespace().collect();
     let [_, local, _, state, _, _, _, uid, ..] = columns[..] else {
         return None;
     };
 
-    Some(Socket {
+    Some(ProcNetSocket {
         port: u16::from_str_radix(local.rsplit_once(':')?.1, 16).ok()?,
         is_listening: state == LISTEN,
         uid: uid.parse().ok()?,

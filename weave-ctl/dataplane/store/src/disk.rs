@@ -1,5 +1,5 @@
-//! Database file of the store. redb refuses all operations after a disk error, so the file is then opened again.
-//! Content that was lost (deleted file, full disk) is restored as soon as possible.
+//! Database file of the store. redb refuses all operations after a disk error, so the file is then
+//! opened again. Content that was lost (deleted file, full disk) is restored as soon as possible.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, OpenOptions};
@@ -20,9 +20,11 @@ pub(super) type Content = BTreeMap<String, Vec<u8>>;
 pub(super) type Write = (String, Option<Vec<u8>>);
 
 pub(super) const TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("weave");
-/// Key that is written and removed to test for free space. The file keeps that space for the next changes.
+/// Key that is written and removed to test for free space. The file keeps that space for the next
+/// changes.
 const KEY_ROOM: &str = "room";
-/// Size of the test value, in bytes. With a smaller one, the next change on an almost full disk might fail again.
+/// Size of the test value, in bytes. With a smaller one, the next change on an almost full disk
+/// might fail again.
 const ROOM: usize = 256 << 10;
 
 /// Time limit for finding a pause between the writes of another process.
@@ -32,13 +34,13 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Disk {
     path: PathBuf,
-    open: Option<Open>,
+    open: Option<OpenDatabase>,
     /// Time of the last attempt to reopen the file.
     pub(crate) tried: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenDatabase {
     db: Database,
     /// Device and inode, to detect that the file was replaced.
     file: Option<(u64, u64)>,
@@ -76,7 +78,7 @@ impl Disk {
         Self::with(path, None)
     }
 
-    fn with(path: &Path, open: Option<Open>) -> Self {
+    fn with(path: &Path, open: Option<OpenDatabase>) -> Self {
         Self {
             path: path.to_owned(),
             open,
@@ -84,8 +86,8 @@ impl Disk {
         }
     }
 
-    /// Writes one transaction, which is on disk when this returns. `all` returns the other content of the store, in
-    /// case the file has to be created again.
+    /// Writes one transaction, which is on disk when this returns. `all` returns the other content
+    /// of the store, in case the file has to be created again.
     pub(crate) fn write(
         &mut self,
         all: impl FnOnce() -> Content,
@@ -138,8 +140,8 @@ impl Disk {
     }
 }
 
-/// Reads a file until two passes agree. The result is the file as it was between them, which is what a crash at that moment
-/// would have left, so redb recovers the last transaction from it.
+/// Reads a file until two passes agree. The result is the file as it was between them, which is
+/// what a crash at that moment would have left, so redb recovers the last transaction from it.
 fn read_at_rest(path: &Path) -> io::Result<Vec<u8>> {
     let started = Instant::now();
     let mut previous = std::fs::read(path)?;
@@ -155,12 +157,13 @@ fn read_at_rest(path: &Path) -> io::Result<Vec<u8>> {
 
 fn builder() -> Builder {
     let mut builder = Database::builder();
-    // Reports a damaged file as an error instead of a panic. The check is fast, as the file is small.
+    // Reports a damaged file as an error instead of a panic. The check is fast, as the file is
+    // small.
     builder.set_check_integrity_on_open(true);
     builder
 }
 
-fn open(path: &Path) -> Result<(Open, Content), StoreError> {
+fn open(path: &Path) -> Result<(OpenDatabase, Content), StoreError> {
     create(path).map_err(|error| from_io(path, &error))?;
     let (content, db) = builder()
         .create(path)
@@ -168,7 +171,7 @@ fn open(path: &Path) -> Result<(Open, Content), StoreError> {
         .and_then(|db| Ok((content(&db)?, db)))
         .map_err(|error| from_redb(path, error))?;
     let file = file_id(path);
-    Ok((Open { db, file }, content))
+    Ok((OpenDatabase { db, file }, content))
 }
 
 /// Creates the file with the right permissions; redb initialises an empty file.

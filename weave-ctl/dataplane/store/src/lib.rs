@@ -1,16 +1,19 @@
-//! Persistent state of the daemon: one redb file, `<data-dir>/weave.redb` (control.md 8.1 describes the state of Weave
-//! Net).
+//! Persistent state of the daemon: one redb file, `<data-dir>/weave.redb` (control.md 8.1 describes
+//! the state of Weave Net).
 //!
-//! Each change is one atomic transaction and is on disk when the call returns. Values are JSON. The allocator's state
-//! has one key per ring entry and per owner, so that the cost of saving depends on the size of the change.
+//! Each change is one atomic transaction and is on disk when the call returns. Values are JSON. The
+//! allocator's state has one key per ring entry and per owner, so that the cost of saving depends
+//! on the size of the change.
 //!
-//! All content is cached in memory, so reading needs no disk. While the disk fails (full, read-only), changes that a
-//! client waits for are refused; others are kept in memory and saved later.
+//! All content is cached in memory, so reading needs no disk. While the disk fails (full,
+//! read-only), changes that a client waits for are refused; others are kept in memory and saved
+//! later.
 //!
-//! States: *writable*, and *failing* from a failed write until a write or [`Store::recover`] succeeds.
+//! States: *writable*, and *failing* from a failed write until a write or [`Store::recover`]
+//! succeeds.
 //!
-//! Invariants: reads see every accepted change, saved or delayed, and never a refused one. Delayed changes
-//! reach the disk no later than the next change that does.
+//! Invariants: reads see every accepted change, saved or delayed, and never a refused one. Delayed
+//! changes reach the disk no later than the next change that does.
 
 mod disk;
 mod snapshot;
@@ -25,21 +28,23 @@ use disk::{Content, Disk, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-pub use snapshot::Snapshot;
+pub use snapshot::StoreSnapshot;
 
-use weave_ipam::persist::{Changes, Head, Persisted};
-use weave_ipam::ring::Entry;
-use weave_linux::expose::Exposed;
+use weave_ipam::persist::{IpamChanges, PersistedHead, PersistedIpam};
+use weave_ipam::ring::AddressRingEntry;
+use weave_linux::expose::ExposedAddress;
 use weave_linux::service::Service;
-use weave_node::{PeerIdentity, Saved, Updates};
+use weave_node::{PeerIdentity, SavedNodeState, Updates};
 
 /// Name of the file in the data directory.
 pub const FILE_NAME: &str = "weave.redb";
 
-/// Version of all saved data and of backups; increased when older programs would misread them (docs/reference/versions.md).
+/// Version of all saved data and of backups; increased when older programs would misread them
+/// (docs/reference/versions.md).
 pub const VERSION: u32 = 4;
 const KEY_VERSION: &str = "version";
-/// Key of the allocator's ring without its entries. All keys of the allocator begin with [`IPAM_PREFIX`].
+/// Key of the allocator's ring without its entries. All keys of the allocator begin with
+/// [`IPAM_PREFIX`].
 const KEY_IPAM_HEAD: &str = "ipam:head";
 const KEY_IPAM_VOTER: &str = "ipam:voter";
 /// Prefix of ring entries, followed by the token as eight hexadecimal digits.
@@ -56,7 +61,7 @@ const KEY_SERVICES: &str = "services";
 const ATTACHED_PREFIX: &str = "attached:";
 const FLAG_PREFIX: &str = "flag:";
 
-/// Returns the key of a record in [`Stored::attached`].
+/// Returns the key of a record in [`StoredState::attached`].
 #[must_use]
 pub fn attached_key(key: &str) -> String {
     format!("{ATTACHED_PREFIX}{key}")
@@ -69,7 +74,7 @@ pub struct Store {
     /// Locked during disk operations.
     disk: Mutex<Disk>,
     /// Locked for short times only.
-    memory: Mutex<Memory>,
+    memory: Mutex<StoreCache>,
     /// Whether changes that cannot be saved are refused instead of delayed.
     strict: AtomicBool,
     changed: tokio::sync::Notify,
@@ -77,7 +82,7 @@ pub struct Store {
 
 /// Cached content, including changes that are not saved yet.
 #[derive(Debug, Default)]
-struct Memory {
+struct StoreCache {
     all: Content,
     /// Keys of changes that could not be saved.
     delayed: BTreeSet<String>,
@@ -86,15 +91,15 @@ struct Memory {
 
 /// Content of the store, without the values that only the node reads ([`Store::saved`]).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredState {
     /// Identity of this peer; `None` if never saved.
     pub identity: Option<PeerIdentity>,
     /// State of address allocation.
-    pub ipam: Option<Persisted>,
+    pub ipam: Option<PersistedIpam>,
     /// Direct peers as the user wrote them; `None` if never saved.
     pub direct_peers: Option<Vec<String>>,
     /// Exposed addresses of the bridge, in the order in which they were exposed.
-    pub exposed: Vec<Exposed>,
+    pub exposed: Vec<ExposedAddress>,
     /// Exported, imported and routed ports.
     pub services: Vec<Service>,
     /// Records of the interfaces of containers, by their keys.
@@ -126,11 +131,12 @@ pub enum StoreError {
 }
 
 impl Store {
-    /// Opens or creates the file (mode 0600, directory 0700). A file that can be read but not written is accepted; see
-    /// [`Store::write_failure`].
+    /// Opens or creates the file (mode 0600, directory 0700). A file that can be read but not
+    /// written is accepted; see [`Store::write_failure`].
     ///
     /// # Errors
-    /// If another process has the file open, or the file is inaccessible, damaged or of another format version.
+    /// If another process has the file open, or the file is inaccessible, damaged or of another
+    /// format version.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let path = path.as_ref().to_owned();
         let (disk, all, write_failure) = match Disk::open(&path) {
@@ -154,9 +160,9 @@ impl Store {
         Self {
             path: path.to_owned(),
             disk: Mutex::new(disk),
-            memory: Mutex::new(Memory {
+            memory: Mutex::new(StoreCache {
                 all,
-                ..Memory::default()
+                ..StoreCache::default()
             }),
             strict: AtomicBool::new(false),
             changed: tokio::sync::Notify::new(),
@@ -178,8 +184,8 @@ impl Store {
         self.memory().write_failure.clone()
     }
 
-    /// Tries to save delayed changes after a disk failure. Blocks for as long as the disk takes. Returns the reason
-    /// why that has failed.
+    /// Tries to save delayed changes after a disk failure. Blocks for as long as the disk takes.
+    /// Returns the reason why that has failed.
     pub fn recover(&self) -> Option<String> {
         let requested_at = Instant::now();
         let mut disk = self.lock();
@@ -194,7 +200,7 @@ impl Store {
         self.write_failure()
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, StoreCache> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -215,8 +221,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
-    pub fn load(&self) -> Result<Stored, StoreError> {
-        Ok(Stored {
+    pub fn load(&self) -> Result<StoredState, StoreError> {
+        Ok(StoredState {
             identity: self.get(PeerIdentity::KEY)?,
             ipam: self.ipam()?,
             direct_peers: self.get(KEY_DIRECT_PEERS)?,
@@ -231,14 +237,14 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
-    pub fn saved(&self, identity: PeerIdentity) -> Result<Saved, StoreError> {
+    pub fn saved(&self, identity: PeerIdentity) -> Result<SavedNodeState, StoreError> {
         let values = self
             .all("")
             .into_iter()
             .filter(|(key, _)| !key.starts_with(IPAM_PREFIX))
             .map(|(key, raw)| self.parse(&key, &raw).map(|value| (key, value)));
 
-        Ok(Saved {
+        Ok(SavedNodeState {
             identity,
             addresses: self.ipam()?,
             values: values.collect::<Result<_, _>>()?,
@@ -267,16 +273,19 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
-    pub fn ipam(&self) -> Result<Option<Persisted>, StoreError> {
-        let Some(head) = self.get::<Head>(KEY_IPAM_HEAD)? else {
+    pub fn ipam(&self) -> Result<Option<PersistedIpam>, StoreError> {
+        let Some(head) = self.get::<PersistedHead>(KEY_IPAM_HEAD)? else {
             return Ok(None);
         };
 
-        let mut state = Persisted::new(head);
+        let mut state = PersistedIpam::new(head);
         state.voter = self.get(KEY_IPAM_VOTER)?;
         for (key, raw) in self.all(IPAM_ENTRY_PREFIX) {
             // Keys are sorted, and so are their tokens.
-            state.ring.entries.push(self.parse::<Entry>(&key, &raw)?);
+            state
+                .ring
+                .entries
+                .push(self.parse::<AddressRingEntry>(&key, &raw)?);
         }
         state.owned = self.numbered(IPAM_OWNER_PREFIX)?;
         state.delegations = self.numbered(IPAM_DELEGATION_PREFIX)?;
@@ -295,24 +304,26 @@ impl Store {
         Ok(values)
     }
 
-    /// Saves changes of the allocator's state atomically. Never delayed, because other peers will rely on the changes.
+    /// Saves changes of the allocator's state atomically. Never delayed, because other peers will
+    /// rely on the changes.
     ///
     /// # Errors
     /// If the changes cannot be encoded or written to disk.
-    pub fn save_ipam(&self, changes: &Changes) -> Result<(), StoreError> {
+    pub fn save_ipam(&self, changes: &IpamChanges) -> Result<(), StoreError> {
         self.commit_now(self.writes(changes)?)
     }
 
-    /// Saves changes of the allocator's state, delayed if the disk fails; for changes received from other peers.
+    /// Saves changes of the allocator's state, delayed if the disk fails; for changes received from
+    /// other peers.
     ///
     /// # Errors
     /// If the changes cannot be encoded. A disk failure is not an error.
-    pub fn save_ipam_or_delay(&self, changes: &Changes) -> Result<(), StoreError> {
+    pub fn save_ipam_or_delay(&self, changes: &IpamChanges) -> Result<(), StoreError> {
         self.commit_or_delay(self.writes(changes)?);
         Ok(())
     }
 
-    fn writes(&self, changes: &Changes) -> Result<Vec<Write>, StoreError> {
+    fn writes(&self, changes: &IpamChanges) -> Result<Vec<Write>, StoreError> {
         let mut writes = Vec::with_capacity(2 + changes.entries.len() + changes.owned.len());
         if changes.replaces_all {
             let old = self.all(IPAM_PREFIX);
@@ -364,7 +375,7 @@ impl Store {
     ///
     /// # Errors
     /// If the list cannot be encoded, or the disk fails while the store is in strict mode.
-    pub fn save_exposed(&self, exposed: &[Exposed]) -> Result<(), StoreError> {
+    pub fn save_exposed(&self, exposed: &[ExposedAddress]) -> Result<(), StoreError> {
         self.put(KEY_EXPOSED, exposed)
     }
 
@@ -376,7 +387,7 @@ impl Store {
         self.put(KEY_SERVICES, services)
     }
 
-    /// Saves an entry of [`Stored::flags`].
+    /// Saves an entry of [`StoredState::flags`].
     ///
     /// # Errors
     /// Fails if the disk fails while the store is in strict mode.
@@ -469,9 +480,9 @@ impl Store {
     }
 }
 
-impl Memory {
-    /// Returns the delayed writes, which then no longer count as delayed, and those of `writes` that change anything.
-    /// Both lists are empty if `writes` changes nothing.
+impl StoreCache {
+    /// Returns the delayed writes, which then no longer count as delayed, and those of `writes`
+    /// that change anything. Both lists are empty if `writes` changes nothing.
     fn effective(&mut self, writes: Vec<Write>) -> (Vec<Write>, Vec<Write>) {
         // The last write of each key takes precedence.
         let writes: BTreeMap<String, Option<Vec<u8>>> = writes.into_iter().collect();
@@ -491,8 +502,8 @@ impl Memory {
         (delayed.collect(), effective)
     }
 
-    /// Returns the complete content for a file that is opened again. It includes the delayed changes, so these no
-    /// longer count as delayed.
+    /// Returns the complete content for a file that is opened again. It includes the delayed
+    /// changes, so these no longer count as delayed.
     fn take_all(&mut self) -> Content {
         self.delayed.clear();
         self.all.clone()

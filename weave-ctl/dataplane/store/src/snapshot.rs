@@ -6,24 +6,24 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use weave_ipam::persist::{Changes, Persisted};
-use weave_linux::expose::Exposed;
+use weave_ipam::persist::{IpamChanges, PersistedIpam};
+use weave_linux::expose::ExposedAddress;
 use weave_linux::service::Service;
 
 use crate::disk::{Content, Disk, from_io};
 use crate::{
-    FILE_NAME, FLAG_PREFIX, KEY_EXPOSED, KEY_SERVICES, KEY_VERSION, Store, StoreError, Stored,
+    FILE_NAME, FLAG_PREFIX, KEY_EXPOSED, KEY_SERVICES, KEY_VERSION, Store, StoreError, StoredState,
 };
 
 /// Content of a store at one moment.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Snapshot {
+pub struct StoreSnapshot {
     /// All values, by key.
     pub values: BTreeMap<String, Value>,
 }
 
-impl Snapshot {
+impl StoreSnapshot {
     /// Reads a file without changing it, even while a daemon writes to it.
     ///
     /// # Errors
@@ -41,7 +41,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// If it is damaged or of another format version.
-    pub fn load(&self) -> Result<Stored, StoreError> {
+    pub fn load(&self) -> Result<StoredState, StoreError> {
         self.reader().check_copy()
     }
 
@@ -49,16 +49,16 @@ impl Snapshot {
     ///
     /// # Errors
     /// If it cannot be encoded.
-    pub fn set_ipam(&mut self, state: Persisted) -> Result<(), StoreError> {
+    pub fn set_ipam(&mut self, state: PersistedIpam) -> Result<(), StoreError> {
         let store = self.reader();
-        let writes = store.writes(&Changes::all(state))?;
+        let writes = store.writes(&IpamChanges::all(state))?;
         store.memory().apply(writes);
         self.values = store.load_prefixed("")?;
         Ok(())
     }
 
     /// Replaces the exposed addresses of the bridge.
-    pub fn set_exposed(&mut self, exposed: &[Exposed]) {
+    pub fn set_exposed(&mut self, exposed: &[ExposedAddress]) {
         self.values.insert(KEY_EXPOSED.to_owned(), json!(exposed));
     }
 
@@ -67,7 +67,7 @@ impl Snapshot {
         self.values.insert(KEY_SERVICES.to_owned(), json!(services));
     }
 
-    /// Sets one of [`Stored::flags`].
+    /// Sets one of [`StoredState::flags`].
     pub fn set_flag(&mut self, name: &str, value: &str) {
         self.values
             .insert(format!("{FLAG_PREFIX}{name}"), json!(value));
@@ -101,7 +101,7 @@ impl Snapshot {
 
 impl Store {
     /// Checks the version and the values. Unlike a new store, a copy must have a version.
-    fn check_copy(&self) -> Result<Stored, StoreError> {
+    fn check_copy(&self) -> Result<StoredState, StoreError> {
         if self.get::<u32>(KEY_VERSION)?.is_none() {
             return Err(StoreError::Corrupt(
                 self.path.clone(),

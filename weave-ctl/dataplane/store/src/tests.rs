@@ -15,7 +15,7 @@ fn name(number: u64) -> PeerName {
     PeerName::from_u64(number).unwrap()
 }
 
-fn state(addresses: u32) -> Persisted {
+fn state(addresses: u32) -> PersistedIpam {
     let mut ring = Ring::new(
         Range {
             start: 0x0a20_0000,
@@ -35,7 +35,7 @@ fn state(addresses: u32) -> Persisted {
         cidrs: (0..addresses).map(cidr).collect(),
     };
 
-    Persisted {
+    PersistedIpam {
         peer: name(1),
         ring,
         owned: BTreeMap::from([(7, record)]),
@@ -44,7 +44,7 @@ fn state(addresses: u32) -> Persisted {
     }
 }
 
-fn fill(store: &Store) -> Stored {
+fn fill(store: &Store) -> StoredState {
     let identity = PeerIdentity {
         short_id: Some(77),
         since: u64::MAX,
@@ -54,11 +54,11 @@ fn fill(store: &Store) -> Stored {
     };
     let peers = vec!["host1".to_owned(), "10.0.0.1:6783".to_owned()];
     store.save_updates(&[identity.update()].into());
-    store.save_ipam(&Changes::all(state(3))).unwrap();
+    store.save_ipam(&IpamChanges::all(state(3))).unwrap();
     store.save_direct_peers(&peers).unwrap();
     store.set_flag("peer-reclaim", "ok").unwrap();
 
-    let exposed = vec![Exposed::new(
+    let exposed = vec![ExposedAddress::new(
         "10.32.0.5/12".parse().unwrap(),
         weave_linux::gateway::Use::Gateway,
         false,
@@ -72,7 +72,7 @@ fn fill(store: &Store) -> Stored {
     ];
     store.save_updates(&Updates::from(updates));
 
-    Stored {
+    StoredState {
         services: Vec::new(),
         attached: BTreeMap::from([("c1".to_owned(), attachment)]),
         exposed,
@@ -88,7 +88,7 @@ fn content_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("new/weave.redb");
     let store = Store::open(&path).unwrap();
-    assert_eq!(store.load().unwrap(), Stored::default());
+    assert_eq!(store.load().unwrap(), StoredState::default());
 
     let filled = fill(&store);
     assert_eq!(store.load().unwrap(), filled);
@@ -107,7 +107,7 @@ fn a_killed_process_loses_no_saved_content() {
     let store = Store::open(&path).unwrap();
 
     for n in 0..5 {
-        store.save_ipam(&Changes::all(state(n))).unwrap();
+        store.save_ipam(&IpamChanges::all(state(n))).unwrap();
         // Copies the file without closing the store.
         std::fs::copy(&path, &copy).unwrap();
         let found = Store::open(&copy).unwrap().load().unwrap();
@@ -174,7 +174,7 @@ fn errors_about_invalid_values_name_the_file() {
         claims: Default::default(),
     });
     store
-        .save_ipam(&Changes::all(Persisted { voter, ..state(1) }))
+        .save_ipam(&IpamChanges::all(PersistedIpam { voter, ..state(1) }))
         .unwrap();
 
     for key in [
@@ -230,13 +230,15 @@ fn delayed_changes_are_saved_after_a_disk_failure() {
     std::fs::write(&directory, "in the way").unwrap();
     let refused = store.save_direct_peers(&["host3".to_owned()]).unwrap_err();
     assert_eq!(store.write_failure().unwrap(), refused.to_string());
-    assert!(store.save_ipam(&Changes::all(state(1))).is_err());
+    assert!(store.save_ipam(&IpamChanges::all(state(1))).is_err());
     assert_eq!(store.load().unwrap(), filled);
 
     // Changes that no client waits for.
     let other = PeerIdentity::new(name(5));
     store.save_updates(&[other.update()].into());
-    store.save_ipam_or_delay(&Changes::all(state(2))).unwrap();
+    store
+        .save_ipam_or_delay(&IpamChanges::all(state(2)))
+        .unwrap();
     assert!(store.recover().is_some());
 
     std::fs::remove_file(&directory).unwrap();
@@ -258,7 +260,7 @@ fn changes_are_applied_incrementally() {
     let before = store.load().unwrap();
 
     let entry = state(3).ring.entries[1];
-    let changed = Entry {
+    let changed = AddressRingEntry {
         version: 9,
         ..entry
     };
@@ -268,14 +270,14 @@ fn changes_are_applied_incrementally() {
     };
 
     store
-        .save_ipam(&Changes {
+        .save_ipam(&IpamChanges {
             entries: BTreeMap::from([(entry.token, Some(changed))]),
             owned: BTreeMap::from([(300, Some(added.clone())), (7, None)]),
             voter: Some(Some(Voter {
                 uid: 5,
                 claims: Default::default(),
             })),
-            ..Changes::default()
+            ..IpamChanges::default()
         })
         .unwrap();
 
@@ -291,7 +293,7 @@ fn changes_are_applied_incrementally() {
     other.peer = name(2);
     other.ring = Ring::new(other.ring.range, name(2));
     other.owned.clear();
-    store.save_ipam(&Changes::all(other.clone())).unwrap();
+    store.save_ipam(&IpamChanges::all(other.clone())).unwrap();
 
     let after = store.load().unwrap();
     assert_eq!(after.ipam, Some(other));

@@ -1,5 +1,6 @@
-//! Memory budget for messages that are incomplete, or complete but not handled yet. All connections share it,
-//! so that unauthenticated peers cannot exhaust the host's memory with large messages that they never finish.
+//! Memory budget for messages that are incomplete, or complete but not handled yet. All connections
+//! share it, so that unauthenticated peers cannot exhaust the host's memory with large messages
+//! that they never finish.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,9 +17,9 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(500);
 /// Budget for unauthenticated connections: room for six messages of the maximum size
 /// ([`MAX_BODY`](weave_mesh::message::MAX_BODY)).
-static UNAUTHENTICATED: Budget = Budget::new(64 * 1024 * 1024);
+static UNAUTHENTICATED: MemoryBudget = MemoryBudget::new(64 * 1024 * 1024);
 /// Budget for connections whose remote knows the password, or that carry data frames.
-static AUTHENTICATED: Budget = Budget::new(128 * 1024 * 1024);
+static AUTHENTICATED: MemoryBudget = MemoryBudget::new(128 * 1024 * 1024);
 
 /// Error: the memory of an incomplete message was reclaimed for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -27,14 +28,14 @@ pub(crate) struct OutOfMemory;
 
 /// Limited number of bytes, shared by several messages.
 #[derive(Debug)]
-struct Budget {
+struct MemoryBudget {
     capacity: usize,
-    state: Mutex<State>,
+    state: Mutex<BudgetState>,
     freed: Notify,
 }
 
 #[derive(Debug)]
-struct State {
+struct BudgetState {
     held: usize,
     unfinished: BTreeMap<u64, PartialMessage>,
     latest: u64,
@@ -55,18 +56,18 @@ impl PartialMessage {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Growth {
+enum GrowthOutcome {
     Granted,
     /// The message must wait until others are handled or exceed their time.
     Wait,
     Reclaimed,
 }
 
-impl Budget {
+impl MemoryBudget {
     const fn new(capacity: usize) -> Self {
         Self {
             capacity,
-            state: Mutex::new(State {
+            state: Mutex::new(BudgetState {
                 held: 0,
                 unfinished: BTreeMap::new(),
                 latest: 0,
@@ -75,7 +76,7 @@ impl Budget {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, BudgetState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -93,17 +94,17 @@ impl Budget {
         number
     }
 
-    /// Increases the memory of an incomplete message to `bytes`. If too little is left, messages older than [`MAX_AGE`]
-    /// are dropped, starting with the largest product of size and age.
-    fn grow(&self, now: Instant, number: u64, bytes: usize) -> Growth {
+    /// Increases the memory of an incomplete message to `bytes`. If too little is left, messages
+    /// older than [`MAX_AGE`] are dropped, starting with the largest product of size and age.
+    fn grow(&self, now: Instant, number: u64, bytes: usize) -> GrowthOutcome {
         let mut state = self.state();
-        let State {
+        let BudgetState {
             held, unfinished, ..
         } = &mut *state;
 
         loop {
             let Some(message) = unfinished.get_mut(&number) else {
-                return Growth::Reclaimed;
+                return GrowthOutcome::Reclaimed;
             };
 
             let more = bytes.saturating_sub(message.bytes);
@@ -113,7 +114,7 @@ impl Budget {
                     message.since = now;
                 }
                 message.bytes = bytes;
-                return Growth::Granted;
+                return GrowthOutcome::Granted;
             }
 
             let heaviest = unfinished
@@ -121,7 +122,7 @@ impl Budget {
                 .filter(|(_, message)| message.bytes > 0 && message.age(now) >= MAX_AGE)
                 .max_by_key(|(_, message)| message.age(now).as_millis() * message.bytes as u128);
             let Some(number) = heaviest.map(|(number, _)| *number) else {
-                return Growth::Wait;
+                return GrowthOutcome::Wait;
             };
             if let Some(given_up) = unfinished.remove(&number) {
                 *held = held.saturating_sub(given_up.bytes);
@@ -142,10 +143,10 @@ impl Budget {
 #[derive(Debug)]
 pub(crate) struct MessageMemory {
     /// Budgets for unauthenticated and for authenticated remotes.
-    budgets: [&'static Budget; 2],
+    budgets: [&'static MemoryBudget; 2],
     is_authenticated: Arc<AtomicBool>,
     /// Budget and number of the current message, once it is counted.
-    counted: Option<(&'static Budget, u64)>,
+    counted: Option<(&'static MemoryBudget, u64)>,
     bytes: usize,
     reclaimed: Arc<Notify>,
 }
@@ -155,7 +156,7 @@ impl MessageMemory {
         Self::with_budgets([&UNAUTHENTICATED, &AUTHENTICATED])
     }
 
-    fn with_budgets(budgets: [&'static Budget; 2]) -> Self {
+    fn with_budgets(budgets: [&'static MemoryBudget; 2]) -> Self {
         Self {
             budgets,
             is_authenticated: Arc::default(),
@@ -170,8 +171,8 @@ impl MessageMemory {
         &self.is_authenticated
     }
 
-    /// Reserves memory for a message of this size, waiting if necessary. Must be called before the message is
-    /// read, so that a message once begun can be completed. Cancel safe.
+    /// Reserves memory for a message of this size, waiting if necessary. Must be called before the
+    /// message is read, so that a message once begun can be completed. Cancel safe.
     pub(crate) async fn reserve(&mut self, bytes: usize) -> Result<(), OutOfMemory> {
         if bytes <= self.bytes {
             return Ok(());
@@ -195,9 +196,9 @@ impl MessageMemory {
             let mut freed = std::pin::pin!(budget.freed.notified());
             freed.as_mut().enable();
             match budget.grow(Instant::now(), number, bytes) {
-                Growth::Granted => break,
-                Growth::Reclaimed => return Err(OutOfMemory),
-                Growth::Wait => tokio::select! {
+                GrowthOutcome::Granted => break,
+                GrowthOutcome::Reclaimed => return Err(OutOfMemory),
+                GrowthOutcome::Wait => tokio::select! {
                     () = freed => {}
                     () = tokio::time::sleep(POLL) => {}
                     () = self.reclaimed.notified() => return Err(OutOfMemory),
@@ -242,7 +243,7 @@ impl Drop for MessageMemory {
 /// Memory of a complete message that has not been handled yet.
 #[derive(Debug)]
 pub struct Reservation {
-    budget: &'static Budget,
+    budget: &'static MemoryBudget,
     bytes: usize,
 }
 
@@ -261,11 +262,11 @@ mod tests {
 
     const MIB: usize = 1024 * 1024;
 
-    fn budgets() -> [&'static Budget; 2] {
-        [32, 128].map(|capacity| &*Box::leak(Box::new(Budget::new(capacity * MIB))))
+    fn budgets() -> [&'static MemoryBudget; 2] {
+        [32, 128].map(|capacity| &*Box::leak(Box::new(MemoryBudget::new(capacity * MIB))))
     }
 
-    fn held(budgets: [&Budget; 2]) -> [usize; 2] {
+    fn held(budgets: [&MemoryBudget; 2]) -> [usize; 2] {
         budgets.map(|budget| budget.state().held)
     }
 
@@ -279,16 +280,16 @@ mod tests {
             |secs, number, bytes| budget.grow(started + Duration::from_secs(secs), number, bytes);
         let granted = silent
             .iter()
-            .filter(|n| grow(0, **n, 10 * MIB) == Growth::Granted);
+            .filter(|n| grow(0, **n, 10 * MIB) == GrowthOutcome::Granted);
         assert_eq!(granted.count(), 3);
         // Messages of usual size still fit, and soon large ones as well.
-        assert_eq!(grow(1, begin(), MIB), Growth::Granted);
+        assert_eq!(grow(1, begin(), MIB), GrowthOutcome::Granted);
         let large = begin();
-        assert_eq!(grow(9, large, 10 * MIB), Growth::Wait);
-        assert_eq!(grow(10, large, 10 * MIB), Growth::Granted);
+        assert_eq!(grow(9, large, 10 * MIB), GrowthOutcome::Wait);
+        assert_eq!(grow(10, large, 10 * MIB), GrowthOutcome::Granted);
         assert_eq!(
             grow(11, silent[0], 10 * MIB),
-            Growth::Granted,
+            GrowthOutcome::Granted,
             "one after the other"
         );
         assert!(budget.state().held <= 32 * MIB);

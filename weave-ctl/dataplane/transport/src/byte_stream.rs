@@ -23,7 +23,7 @@ impl From<TcpStream> for ByteStream {
 }
 
 /// Parts of a [`ByteStream`].
-pub(crate) struct Parts {
+pub(crate) struct ByteStreamParts {
     pub(crate) read: Box<dyn AsyncRead + Send + Sync + Unpin>,
     pub(crate) write: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     pub(crate) socket: Option<RawFd>,
@@ -32,7 +32,7 @@ pub(crate) struct Parts {
 }
 
 impl ByteStream {
-    pub(crate) fn into_parts(self) -> io::Result<Parts> {
+    pub(crate) fn into_parts(self) -> io::Result<ByteStreamParts> {
         match self {
             Self::Tcp(stream) => {
                 socket::configure(&stream)?;
@@ -41,7 +41,7 @@ impl ByteStream {
                 let socket = Some(stream.as_raw_fd());
 
                 let (read, write) = stream.into_split();
-                Ok(Parts {
+                Ok(ByteStreamParts {
                     read: Box::new(read),
                     write: Box::new(write),
                     socket,
@@ -57,7 +57,7 @@ impl ByteStream {
                 };
 
                 let (read, write) = tokio::io::split(stream);
-                Ok(Parts {
+                Ok(ByteStreamParts {
                     read: Box::new(read),
                     write: Box::new(write),
                     socket: None,

@@ -1,15 +1,15 @@
 //! Handshake on a new connection (wire.md 2.2 to 2.5).
 //!
-//! The protocol has no message for a failed handshake. A peer that detects different passwords therefore
-//! waits until the remote can detect this as well: closing at once would discard the data that the remote
-//! needs for that.
+//! The protocol has no message for a failed handshake. A peer that detects different passwords
+//! therefore waits until the remote can detect this as well: closing at once would discard the data
+//! that the remote needs for that.
 //!
-//! States, in order: *headers*, which settle the version; *keys*, by the password's key exchange or by TLS,
-//! unless the connection is unencrypted; *features*; *established*. A stream for frames leaves after the
-//! headers with its ticket, and a joining host after TLS.
+//! States, in order: *headers*, which settle the version; *keys*, by the password's key exchange or
+//! by TLS, unless the connection is unencrypted; *features*; *established*. A stream for frames
+//! leaves after the headers with its ticket, and a joining host after TLS.
 //!
-//! Invariants: no state is entered twice, every read has a deadline, and the caller gets no connection after a
-//! failure.
+//! Invariants: no state is entered twice, every read has a deadline, and the caller gets no
+//! connection after a failure.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,18 +24,18 @@ use tokio::time::{Instant, timeout};
 use weave_types::connection::ErrorKind;
 
 use super::budget::MessageMemory;
-use super::byte_stream::{ByteStream, Parts};
-use super::tls::{self, Remote};
+use super::byte_stream::{ByteStream, ByteStreamParts};
+use super::tls::{self, RemoteRole};
 use super::{Reader, TransportError, Writer, socket};
 use weave_membership::nodes;
-use weave_membership::passwords::Proofs;
+use weave_membership::passwords::PasswordProofs;
 use weave_membership::roster::{
-    Applicant, Credentials, Fingerprint, PublicKey, Refusal, SecretKey,
+    AdmissionRefusal, Applicant, Credentials, Fingerprint, PublicKey, SecretKey,
 };
 use weave_mesh::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
 use weave_mesh::handshake::{
-    CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError,
-    KEYS, MAX_FEATURES, STREAM, check_flag, check_header, header,
+    CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, FeaturesError, FlagError, HEADER, HeaderError, KEYS,
+    MAX_FEATURES, PeerFeatures, STREAM, check_flag, check_header, header,
 };
 use weave_mesh::secrets::SecretSource;
 
@@ -47,8 +47,9 @@ const INBOUND_TIMEOUT: Duration = Duration::from_secs(20);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that the remote gets to detect the reason for the end of the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Unencrypted answer of a listener to a first message that it cannot decrypt. It is shorter than any encrypted message,
-/// so the remote reports `Unable to decrypt TCP msg`, as for the features of a peer with another password.
+/// Unencrypted answer of a listener to a first message that it cannot decrypt. It is shorter than
+/// any encrypted message, so the remote reports `Unable to decrypt TCP msg`, as for the features of
+/// a peer with another password.
 const REFUSAL: &[u8] = b"wrong password";
 
 /// Which end has opened a connection.
@@ -89,16 +90,18 @@ pub enum HandshakeFailure {
     /// Invalid features (wire.md 2.5).
     #[error(transparent)]
     Features(#[from] FeaturesError),
-    /// The remote has refused this host. `records` prove a revocation, or admit an expired host again.
+    /// The remote has refused this host. `records` prove a revocation, or admit an expired host
+    /// again.
     #[error("the host at {remote} refuses: {why}")]
     Refused {
         remote: SocketAddr,
-        why: Refusal,
+        why: AdmissionRefusal,
         records: Vec<String>,
     },
-    /// This host has refused the remote's key. The records are those that it has shown, and the recovery key has signed.
-    #[error("the host at {0} {text}", text = if *.1 == Refusal::Revoked { "was revoked" } else { "is not a member of this cluster" })]
-    Unwelcome(SocketAddr, Refusal, Vec<String>),
+    /// This host has refused the remote's key. The records are those that it has shown, and the
+    /// recovery key has signed.
+    #[error("the host at {0} {text}", text = if *.1 == AdmissionRefusal::Revoked { "was revoked" } else { "is not a member of this cluster" })]
+    Unwelcome(SocketAddr, AdmissionRefusal, Vec<String>),
     /// The remote does not have the key that a token names.
     #[error("the host at {0} is not the one that issued the token, so the secret was not sent")]
     Impostor(SocketAddr),
@@ -121,9 +124,10 @@ impl HandshakeFailure {
     }
 }
 
-/// Connection that has completed its handshake. Dropping both halves closes it with RST and discards unsent
-/// data. Dropping only the writer tells the remote that no more messages will follow.
-pub struct Connected {
+/// Connection that has completed its handshake. Dropping both halves closes it with RST and
+/// discards unsent data. Dropping only the writer tells the remote that no more messages will
+/// follow.
+pub struct EstablishedConnection {
     /// Receiving half of the connection.
     pub reader: Reader,
     /// Sending half of the connection.
@@ -132,19 +136,20 @@ pub struct Connected {
     pub local: SocketAddr,
     /// Remote address; IPv4 addresses are never IPv4-mapped.
     pub remote: SocketAddr,
-    /// Session key if the messages are encrypted. They are whenever there is a password, also between peers
-    /// that trust each other.
+    /// Session key if the messages are encrypted. They are whenever there is a password, also
+    /// between peers that trust each other.
     pub session: Option<SessionKey>,
     /// Proofs of a connection that was made with a password.
-    pub proofs: Option<Proofs>,
-    /// Key of the remote and the admissions that it has presented, on a connection that was made with host keys.
+    pub proofs: Option<PasswordProofs>,
+    /// Key of the remote and the admissions that it has presented, on a connection that was made
+    /// with host keys.
     pub key: Option<(PublicKey, Vec<String>)>,
-    /// True if this peer has declared that it trusts the remote. If the remote has done the same (`trusted`
-    /// in its features), data frames are not encrypted (wire.md 2.7).
+    /// True if this peer has declared that it trusts the remote. If the remote has done the same
+    /// (`trusted` in its features), data frames are not encrypted (wire.md 2.7).
     pub trusted_by_us: bool,
 }
 
-impl std::fmt::Debug for Connected {
+impl std::fmt::Debug for EstablishedConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.reader.endpoints)
     }
@@ -152,21 +157,21 @@ impl std::fmt::Debug for Connected {
 
 /// Result of a handshake.
 #[derive(Debug)]
-pub enum Accepted {
-    Peer(Features),
+pub enum HandshakeOutcome {
+    Peer(PeerFeatures),
     /// Host that has dialled in order to join: its key, the ID of its token, and its names.
     Applicant(PublicKey, Fingerprint, Applicant),
     /// Neighbour that opens a [`Stream`](super::Stream) with this ticket.
     Stream(u64),
 }
 
-impl Connected {
+impl EstablishedConnection {
     /// Sets a stream up. The first read ends after `timeout`.
     pub(crate) fn new(
         stream: impl Into<ByteStream>,
         timeout: Duration,
     ) -> Result<Self, TransportError> {
-        let Parts {
+        let ByteStreamParts {
             read,
             write,
             socket,
@@ -219,7 +224,8 @@ impl Connected {
         }
     }
 
-    /// Closes the sending half and waits, at most [`CLOSE_TIMEOUT`], until the remote has closed the connection as well.
+    /// Closes the sending half and waits, at most [`CLOSE_TIMEOUT`], until the remote has closed
+    /// the connection as well.
     pub(crate) async fn close_gracefully(&mut self) {
         let _ = self.writer.half.shutdown().await;
         let mut rest = (&mut self.reader.half).take(MAX_FEATURES as u64);
@@ -231,36 +237,39 @@ impl Connected {
     }
 }
 
-/// Performs the handshake on a new connection (wire.md 2.2 to 2.5): the header within 10 s, the rest within
-/// 60 s, or 20 s if the remote dialled. Messages are encrypted if there is a `password`, which must not be
-/// empty. Not cancel safe: drop the connection after a cancelled call.
+/// Performs the handshake on a new connection (wire.md 2.2 to 2.5): the header within 10 s, the
+/// rest within 60 s, or 20 s if the remote dialled. Messages are encrypted if there is a
+/// `password`, which must not be empty. Not cancel safe: drop the connection after a cancelled
+/// call.
 ///
 /// # Errors
-/// If the connection fails or times out, the remote speaks another protocol, or the passwords do not match.
+/// If the connection fails or times out, the remote speaks another protocol, or the passwords do
+/// not match.
 pub async fn perform_handshake(
     stream: TcpStream,
-    ours: &Features,
+    ours: &PeerFeatures,
     password: Option<&Password>,
     direction: Direction,
-) -> Result<(Connected, Features), HandshakeFailure> {
+) -> Result<(EstablishedConnection, PeerFeatures), HandshakeFailure> {
     HandshakeParameters::new(ours, password, direction)
         .perform(stream)
         .await
 }
 
-/// Like [`perform_handshake`], for a host that may have a key, and with it version 3 of the protocol (wire.md 13.3).
-/// `password` is the one to use, and `previous` an older one that a dialling peer may use instead. `node_key` is the key of a Kubernetes node.
+/// Like [`perform_handshake`], for a host that may have a key, and with it version 3 of the
+/// protocol (wire.md 13.3). `password` is the one to use, and `previous` an older one that a
+/// dialling peer may use instead. `node_key` is the key of a Kubernetes node.
 ///
 /// # Errors
 /// As [`perform_handshake`], and if either end refuses the other's key.
 pub async fn negotiate(
     stream: impl Into<ByteStream>,
-    ours: &Features,
+    ours: &PeerFeatures,
     (password, previous): (Option<&Password>, Option<&Password>),
     credentials: Option<&Credentials>,
     node_key: Option<&SecretKey>,
     direction: Direction,
-) -> Result<(Connected, Accepted), HandshakeFailure> {
+) -> Result<(EstablishedConnection, HandshakeOutcome), HandshakeFailure> {
     let parameters = HandshakeParameters {
         previous,
         node_key,
@@ -281,29 +290,29 @@ pub async fn negotiate(
             .first_chunk()
             .copied()
             .unwrap_or_default();
-        return Ok((link, Accepted::Stream(u64::from_be_bytes(ticket))));
+        return Ok((link, HandshakeOutcome::Stream(u64::from_be_bytes(ticket))));
     }
 
     let (Some(credentials), KEYS) = (credentials, version) else {
         let theirs = parameters.finish_classic(&mut link).await?;
-        return Ok((link, Accepted::Peer(theirs)));
+        return Ok((link, HandshakeOutcome::Peer(theirs)));
     };
 
     match tls::authenticate(&mut link, credentials, direction).await? {
-        Remote::Applicant(key, token, host) => {
-            return Ok((link, Accepted::Applicant(key, token, host)));
+        RemoteRole::Applicant(key, token, host) => {
+            return Ok((link, HandshakeOutcome::Applicant(key, token, host)));
         }
-        Remote::Member(key, chain) => link.key = Some((key, chain)),
+        RemoteRole::Member(key, chain) => link.key = Some((key, chain)),
     }
 
     link.writer.send(&ours.encode()).await?;
-    let theirs = Features::decode(link.reader.frame(MAX_FEATURES).await?.body())?;
-    Ok((link, Accepted::Peer(theirs)))
+    let theirs = PeerFeatures::decode(link.reader.frame(MAX_FEATURES).await?.body())?;
+    Ok((link, HandshakeOutcome::Peer(theirs)))
 }
 
 /// Local parameters of a handshake.
 pub(crate) struct HandshakeParameters<'a> {
-    pub(crate) ours: &'a Features,
+    pub(crate) ours: &'a PeerFeatures,
     pub(crate) secret: Option<(KeyPair, &'a Password)>,
     /// Previous password, which the dialling peer may still use.
     pub(crate) previous: Option<&'a Password>,
@@ -315,7 +324,7 @@ pub(crate) struct HandshakeParameters<'a> {
 }
 
 impl<'a> HandshakeParameters<'a> {
-    fn new(ours: &'a Features, password: Option<&'a Password>, direction: Direction) -> Self {
+    fn new(ours: &'a PeerFeatures, password: Option<&'a Password>, direction: Direction) -> Self {
         Self {
             ours,
             secret: password
@@ -335,7 +344,7 @@ impl<'a> HandshakeParameters<'a> {
     pub(crate) async fn perform(
         &self,
         stream: TcpStream,
-    ) -> Result<(Connected, Features), HandshakeFailure> {
+    ) -> Result<(EstablishedConnection, PeerFeatures), HandshakeFailure> {
         let (mut link, _) = self.open(stream, CLASSIC..=CLASSIC).await?;
         let theirs = self.finish_classic(&mut link).await?;
         Ok((link, theirs))
@@ -346,8 +355,8 @@ impl<'a> HandshakeParameters<'a> {
         &self,
         stream: impl Into<ByteStream>,
         versions: RangeInclusive<u8>,
-    ) -> Result<(Connected, u8), HandshakeFailure> {
-        let mut link = Connected::new(stream, self.header_timeout)?;
+    ) -> Result<(EstablishedConnection, u8), HandshakeFailure> {
+        let mut link = EstablishedConnection::new(stream, self.header_timeout)?;
         link.reader.timeout = self.read_timeout;
         link.trusted_by_us = self.ours.trusted;
         let version = exchange_headers(&mut link, versions, self.direction).await?;
@@ -362,7 +371,10 @@ impl<'a> HandshakeParameters<'a> {
     }
 
     /// Performs the rest of the handshake of version 2.
-    async fn finish_classic(&self, link: &mut Connected) -> Result<Features, HandshakeFailure> {
+    async fn finish_classic(
+        &self,
+        link: &mut EstablishedConnection,
+    ) -> Result<PeerFeatures, HandshakeFailure> {
         let theirs = async {
             let (session, proofs) = self.exchange_keys(link).await?.unzip();
             link.session = session;
@@ -376,14 +388,14 @@ impl<'a> HandshakeParameters<'a> {
         theirs
     }
 
-    /// Exchanges flags, and public keys if both ends have a password (wire.md 2.3, 2.4). All later messages
-    /// are encrypted.
+    /// Exchanges flags, and public keys if both ends have a password (wire.md 2.3, 2.4). All later
+    /// messages are encrypted.
     async fn exchange_keys(
         &self,
-        link: &mut Connected,
-    ) -> Result<Option<(SessionKey, Proofs)>, HandshakeFailure> {
+        link: &mut EstablishedConnection,
+    ) -> Result<Option<(SessionKey, PasswordProofs)>, HandshakeFailure> {
         let remote = link.remote;
-        let Connected { reader, writer, .. } = link;
+        let EstablishedConnection { reader, writer, .. } = link;
 
         let kind = match self.secret {
             Some(_) => ErrorKind::PeerHasNoPassword,
@@ -435,9 +447,9 @@ impl<'a> HandshakeParameters<'a> {
         let mut password = *password;
         if let Some(previous) = self.previous {
             let other = derive(previous)?;
-            // The first encrypted message shows which password the dialling peer uses. That peer sends it without
-            // waiting for this one, so there is no deadlock. If nothing arrives, the exchange of features reports the
-            // reason.
+            // The first encrypted message shows which password the dialling peer uses. That peer
+            // sends it without waiting for this one, so there is no deadlock. If nothing arrives,
+            // the exchange of features reports the reason.
             let opener = TcpCipher::new(&other, !self.is_outbound());
             if reader.can_decrypt_next(MAX_FEATURES, opener).await == Ok(true) {
                 session = other;
@@ -447,12 +459,15 @@ impl<'a> HandshakeParameters<'a> {
 
         writer.sealer = Some(TcpCipher::new(&session, self.is_outbound()));
         reader.opener = Some(TcpCipher::new(&session, !self.is_outbound()));
-        let proofs = Proofs::new(&session, self.is_outbound(), password);
+        let proofs = PasswordProofs::new(&session, self.is_outbound(), password);
         Ok(Some((session, proofs)))
     }
 
     /// Exchanges the first messages, which also reveal whether the passwords are equal.
-    async fn exchange_features(&self, link: &mut Connected) -> Result<Features, HandshakeFailure> {
+    async fn exchange_features(
+        &self,
+        link: &mut EstablishedConnection,
+    ) -> Result<PeerFeatures, HandshakeFailure> {
         let remote = link.remote;
         let mut ours = self.ours.clone();
         if let Some((proofs, key)) = link.proofs.as_ref().zip(self.node_key) {
@@ -460,7 +475,7 @@ impl<'a> HandshakeParameters<'a> {
                 .insert(nodes::FEATURE.to_owned(), proofs.prove_key(key));
         }
 
-        let Connected { reader, writer, .. } = link;
+        let EstablishedConnection { reader, writer, .. } = link;
         let differs = |error: TransportError| {
             let theirs = match &error {
                 TransportError::Undecryptable(_) => "has another password",
@@ -477,8 +492,9 @@ impl<'a> HandshakeParameters<'a> {
             }
         };
 
-        // Every encrypted message lets its receiver test passwords offline, so the listener sends none before the
-        // remote has proved that it knows the password. The dialling peer does not wait, and neither does Weave Net's.
+        // Every encrypted message lets its receiver test passwords offline, so the listener sends
+        // none before the remote has proved that it knows the password. The dialling peer does not
+        // wait, and neither does Weave Net's.
         let waits = self.secret.is_some() && !self.is_outbound();
         let ours = ours.encode();
         if !waits {
@@ -500,17 +516,17 @@ impl<'a> HandshakeParameters<'a> {
         reader
             .authenticated()
             .store(self.secret.is_some(), Ordering::Relaxed);
-        Ok(Features::decode(frame.body())?)
+        Ok(PeerFeatures::decode(frame.body())?)
     }
 }
 
 /// Returns the version of the protocol.
 pub(crate) async fn exchange_headers(
-    link: &mut Connected,
+    link: &mut EstablishedConnection,
     versions: RangeInclusive<u8>,
     direction: Direction,
 ) -> Result<u8, HandshakeFailure> {
-    let Connected { reader, writer, .. } = link;
+    let EstablishedConnection { reader, writer, .. } = link;
     writer.write(&header(&versions)).await?;
     let header = reader.fill_in_time(HEADER.len()).await;
     let got = std::mem::take(&mut reader.buffer);

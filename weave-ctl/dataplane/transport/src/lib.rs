@@ -27,18 +27,19 @@ use budget::MessageMemory;
 pub use budget::Reservation;
 pub use byte_stream::ByteStream;
 pub use establish::{
-    Accepted, Connected, Direction, HandshakeFailure, negotiate, perform_handshake,
+    Direction, EstablishedConnection, HandshakeFailure, HandshakeOutcome, negotiate,
+    perform_handshake,
 };
 pub use socket::{canonical, dial, dial_with, listen};
 pub use stream::Stream;
 pub use tls::fuzz_hello;
-pub use tls::{Issuer, join_answer};
+pub use tls::{IssuerConnection, join_answer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
-use weave_mesh::crypto::{Exhausted, TAG, TcpCipher, Undecryptable};
+use weave_mesh::crypto::{NoncesExhausted, TAG, TcpCipher, Undecryptable};
 use weave_mesh::gob::GobError;
-use weave_mesh::message::{MAX_BODY, Message};
+use weave_mesh::message::{MAX_BODY, MeshMessage};
 
 /// Maximum buffer space allocated ahead of the received data, in bytes.
 const CHUNK: usize = 16 * 1024;
@@ -68,14 +69,15 @@ pub enum TransportError {
     Undecryptable(#[from] Undecryptable),
     /// No further messages can be encrypted.
     #[error(transparent)]
-    Exhausted(#[from] Exhausted),
+    Exhausted(#[from] NoncesExhausted),
     /// A message could not be decoded.
     #[error(transparent)]
     Message(#[from] GobError),
 }
 
 impl TransportError {
-    /// Returns `Ended` if the remote has closed the connection, otherwise `Io`. `text` must already include the cause.
+    /// Returns `Ended` if the remote has closed the connection, otherwise `Io`. `text` must already
+    /// include the cause.
     fn new(cause: &io::Error, text: String) -> Self {
         use io::ErrorKind::{BrokenPipe, ConnectionReset};
         match cause.kind() {
@@ -107,17 +109,19 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Returns the next message, which must arrive completely within 60 s. Messages to be skipped (see
-    /// [`Message::decode`]) only increase `Self::skipped`. After an error nothing more can be read.
+    /// Returns the next message, which must arrive completely within 60 s. Messages to be skipped
+    /// (see [`MeshMessage::decode`]) only increase `Self::skipped`. After an error nothing more can
+    /// be read.
     ///
     /// Cancel safe: the next call continues where a cancelled one stopped, with the same deadline.
     ///
     /// # Errors
-    /// If the connection ends, fails or times out, or the message is too long, malformed or cannot be decrypted.
-    pub async fn next(&mut self) -> Result<Message, TransportError> {
+    /// If the connection ends, fails or times out, or the message is too long, malformed or cannot
+    /// be decrypted.
+    pub async fn next(&mut self) -> Result<MeshMessage, TransportError> {
         loop {
             let frame = self.frame(MAX_BODY).await?;
-            match Message::decode(frame.body())? {
+            match MeshMessage::decode(frame.body())? {
                 Some(message) => return Ok(message),
                 None => self.skipped += 1,
             }
@@ -138,8 +142,8 @@ impl Reader {
         }
     }
 
-    /// Takes the memory reservation of the latest message, which ends when the result is dropped. Small
-    /// messages have none.
+    /// Takes the memory reservation of the latest message, which ends when the result is dropped.
+    /// Small messages have none.
     pub fn take_reservation(&mut self) -> Option<Reservation> {
         self.reservation.take()
     }
@@ -208,7 +212,8 @@ impl Reader {
         })
     }
 
-    /// Reads without a deadline until `buffer` contains `length` bytes. Returns false if the stream ends first.
+    /// Reads without a deadline until `buffer` contains `length` bytes. Returns false if the stream
+    /// ends first.
     async fn fill(&mut self, length: usize) -> io::Result<bool> {
         self.memory
             .reserve(length)
@@ -216,7 +221,8 @@ impl Reader {
             .map_err(io::Error::other)?;
 
         while let Some(missing) = length.checked_sub(self.buffer.len()).filter(|n| *n > 0) {
-            // The buffer grows with the received data, so an announced length alone allocates hardly any memory.
+            // The buffer grows with the received data, so an announced length alone allocates
+            // hardly any memory.
             let room = missing.min(self.buffer.len().max(CHUNK));
             if self.buffer.capacity() == self.buffer.len() {
                 self.buffer.reserve_exact(room);
@@ -228,7 +234,8 @@ impl Reader {
                 .unless_reclaimed(half.read_buf(&mut self.buffer));
             match read.await.map_err(io::Error::other)? {
                 Ok(0) => return Ok(false),
-                // TLS reports this error when the TCP stream ends. Messages have a length, so none can be cut off unnoticed.
+                // TLS reports this error when the TCP stream ends. Messages have a length, so none
+                // can be cut off unnoticed.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
                 other => drop(other?),
             }
@@ -271,9 +278,9 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Sends a length-prefixed body, encrypted if necessary, in a single write unless the socket buffer is
-    /// full. The only deadline is the kernel's (`TCP_USER_TIMEOUT`, 10 s without acknowledgement). Not cancel
-    /// safe.
+    /// Sends a length-prefixed body, encrypted if necessary, in a single write unless the socket
+    /// buffer is full. The only deadline is the kernel's (`TCP_USER_TIMEOUT`, 10 s without
+    /// acknowledgement). Not cancel safe.
     ///
     /// # Errors
     /// If the body is too long or cannot be encrypted, or the connection fails.

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
-use weave_membership::roster::{Applicant, Credentials, Hex, Refusal, Roster, SecretKey};
+use weave_membership::roster::{AdmissionRefusal, Applicant, Credentials, Hex, Roster, SecretKey};
 use weave_membership::tls::{client_config, provider};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::{DIALECT, KEYS, STREAM, header};
 use weave_testkit::sample::Sample;
 
-use crate::establish::{Accepted, Direction, negotiate};
+use crate::establish::{Direction, HandshakeOutcome, negotiate};
 use crate::tests::{features, pair};
 use crate::tls::Hello;
 
@@ -87,16 +87,16 @@ async fn the_recorded_sample_of_the_handshake_is_accepted() {
 
     let (secret, result) = tokio::join!(dialler, listener);
     let (link, peer) = result.unwrap();
-    assert!(matches!(peer, Accepted::Peer(theirs) if theirs == features(2)));
+    assert!(matches!(peer, HandshakeOutcome::Peer(theirs) if theirs == features(2)));
     assert!(link.session == Some(SessionKey::new(secret)));
 }
 
 #[test]
 fn the_recorded_sample_of_joining_is_only_extended() {
-    use Refusal::*;
+    use AdmissionRefusal::*;
 
     let mut sample = Sample::open(&format!("protocol-{}/joining", DIALECT.1));
-    let token = weave_membership::roster::token::Token {
+    let token = weave_membership::roster::token::JoinToken {
         cluster: Hex([1; 16]),
         issuer: Hex([2; 16]),
         secret: Hex([3; 16]),

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use tokio::net::TcpStream;
-use weave_testkit::capture::{self, Secret};
+use weave_testkit::capture::{self, KeyLogEntry};
 use zeroize::Zeroizing;
 
 use super::establish::HandshakeParameters;
@@ -11,17 +11,20 @@ use super::*;
 use weave_membership::passwords::Passwords;
 use weave_membership::roster::{Applicant, Credentials, Hex, Roster, SecretKey};
 use weave_mesh::crypto::{KeyPair, Password, SessionKey};
-use weave_mesh::gob::{Decoder, Value};
-use weave_mesh::handshake::{FLAG_ENCRYPTED, Features, HEADER};
+use weave_mesh::gob::{Decoder, GobValue};
+use weave_mesh::handshake::{FLAG_ENCRYPTED, HEADER, PeerFeatures};
 
 const SAME: &str = "(WEAVE_PASSWORD or --password must be the same on all hosts)";
 
-/// Performs a handshake between two peers, the first of which was dialled; returns the results and the
-/// addresses.
+/// Performs a handshake between two peers, the first of which was dialled; returns the results and
+/// the addresses.
 async fn handshake_pair(
     password: Option<&str>,
     dialler: Option<&str>,
-) -> [(Result<(Connected, Features), HandshakeFailure>, String); 2] {
+) -> [(
+    Result<(EstablishedConnection, PeerFeatures), HandshakeFailure>,
+    String,
+); 2] {
     let (a, b) = pair().await;
     let addresses = [&a, &b].map(|stream| stream.local_addr().unwrap().to_string());
     let [a, b] = [
@@ -46,7 +49,7 @@ async fn peers_with_the_same_password_connect() {
     assert_eq!((of_a, of_b), (features(1), features(2)));
     assert!(a.session.is_some() && a.session == b.session);
 
-    let message = Message::OverlayControl {
+    let message = MeshMessage::OverlayControl {
         index: 1,
         tag: 3,
         data: vec![9; 200_000],
@@ -55,14 +58,20 @@ async fn peers_with_the_same_password_connect() {
     for _ in 0..3 {
         let (sent, received) = tokio::join!(a.writer.send(&body), b.reader.next());
         assert_eq!((sent, received), (Ok(()), Ok(message.clone())));
-        b.writer.send(&Message::Heartbeat.encode()).await.unwrap();
-        assert_eq!(a.reader.next().await, Ok(Message::Heartbeat));
+        b.writer
+            .send(&MeshMessage::Heartbeat.encode())
+            .await
+            .unwrap();
+        assert_eq!(a.reader.next().await, Ok(MeshMessage::Heartbeat));
     }
 
     // An empty message, and one that exceeds the limit only because of the encryption.
     b.writer.send(&[]).await.unwrap();
-    b.writer.send(&Message::Heartbeat.encode()).await.unwrap();
-    assert_eq!(a.reader.next().await, Ok(Message::Heartbeat));
+    b.writer
+        .send(&MeshMessage::Heartbeat.encode())
+        .await
+        .unwrap();
+    assert_eq!(a.reader.next().await, Ok(MeshMessage::Heartbeat));
     assert_eq!(a.reader.skipped, 1);
 
     let error = a.writer.send(&vec![0; MAX_BODY - 15]).await.unwrap_err();
@@ -97,7 +106,7 @@ async fn a_cancelled_read_loses_no_encrypted_data() {
     let mut a = a.unwrap().0;
     let mut b = b.unwrap().0;
 
-    let mut sealed = Message::Heartbeat.encode();
+    let mut sealed = MeshMessage::Heartbeat.encode();
     let tag = a.writer.sealer.as_mut().unwrap().seal(&mut sealed).unwrap();
     let size = u32::try_from(TAG + sealed.len()).unwrap();
 
@@ -105,7 +114,7 @@ async fn a_cancelled_read_loses_no_encrypted_data() {
         assert!(futures_util::FutureExt::now_or_never(b.reader.next()).is_none());
         a.writer.write(&[byte]).await.unwrap();
     }
-    assert_eq!(b.reader.next().await, Ok(Message::Heartbeat));
+    assert_eq!(b.reader.next().await, Ok(MeshMessage::Heartbeat));
 }
 
 #[tokio::test]
@@ -173,21 +182,25 @@ async fn both_passwords_are_accepted_during_a_change() {
 
         let (mut a, of_b) = a.unwrap();
         let (mut b, of_a) = b.unwrap();
-        assert!(of_a == features(1) && matches!(of_b, Accepted::Peer(of_b) if of_b == features(2)));
+        assert!(
+            of_a == features(1)
+                && matches!(of_b, HandshakeOutcome::Peer(of_b) if of_b == features(2))
+        );
         assert!(a.session == b.session && a.proofs.unwrap().remote_has(dialler));
 
-        let body = Message::Heartbeat.encode();
+        let body = MeshMessage::Heartbeat.encode();
         for (from, to) in [
             (&mut a.writer, &mut b.reader),
             (&mut b.writer, &mut a.reader),
         ] {
             from.send(&body).await.unwrap();
-            assert_eq!(to.next().await, Ok(Message::Heartbeat));
+            assert_eq!(to.next().await, Ok(MeshMessage::Heartbeat));
         }
     }
 }
 
-/// Returns the handshake error if the remote sends `bytes` and then resets or closes the connection.
+/// Returns the handshake error if the remote sends `bytes` and then resets or closes the
+/// connection.
 async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> String {
     let (stream, mut remote) = pair().await;
     let address = remote.local_addr().unwrap().to_string();
@@ -268,8 +281,9 @@ async fn keys_of_low_order_are_refused() {
     );
 }
 
-/// Returns a captured stream (header, flag, key, encrypted messages) and the cipher for its messages.
-fn captured(pcap: &[u8], secret: &Secret, from_remote: bool) -> (Vec<u8>, TcpCipher) {
+/// Returns a captured stream (header, flag, key, encrypted messages) and the cipher for its
+/// messages.
+fn captured(pcap: &[u8], secret: &KeyLogEntry, from_remote: bool) -> (Vec<u8>, TcpCipher) {
     let mut flow = (secret.local, secret.remote);
     if from_remote {
         flow = (flow.1, flow.0);
@@ -279,7 +293,7 @@ fn captured(pcap: &[u8], secret: &Secret, from_remote: bool) -> (Vec<u8>, TcpCip
     (stream, TcpCipher::new(&key, secret.outbound != from_remote))
 }
 
-fn key_pair(secret: &Secret) -> KeyPair {
+fn key_pair(secret: &KeyLogEntry) -> KeyPair {
     KeyPair::new(Zeroizing::new(secret.local_private))
 }
 
@@ -309,8 +323,8 @@ async fn captured_connections_of_weave_net_decrypt() {
         (capture::ENCRYPTED, capture::ENCRYPTED_KEYS),
         (capture::RELAY, capture::RELAY_KEYS),
     ] {
-        // The keys of the relay's remote ends were not captured, but the relay's own messages can be
-        // decrypted.
+        // The keys of the relay's remote ends were not captured, but the relay's own messages can
+        // be decrypted.
         let from_local = pcap == capture::RELAY;
         for secret in capture::secrets(keys) {
             let (stream, mut remote) = pair().await;
@@ -358,11 +372,12 @@ async fn captured_connections_of_weave_net_decrypt() {
                 let (bytes, mut opener) = captured(pcap, &secret, false);
                 let mut sealed = sealed_messages(&bytes).into_iter();
                 let features =
-                    Features::decode(&open(&mut opener, sealed.next().unwrap()).unwrap()).unwrap();
+                    PeerFeatures::decode(&open(&mut opener, sealed.next().unwrap()).unwrap())
+                        .unwrap();
                 assert_eq!(features.nickname, "host2");
                 for message in sealed {
                     let opened = open(&mut opener, message).unwrap();
-                    assert!(Message::decode(&opened).unwrap().is_some());
+                    assert!(MeshMessage::decode(&opened).unwrap().is_some());
                     messages += 1;
                 }
             }
@@ -403,7 +418,7 @@ async fn weave_net_with_another_password() {
     for secret in &secrets {
         let (bytes, mut opener) = captured(capture::WRONG_PASSWORD, secret, false);
         let own = open(&mut opener, sealed_messages(&bytes)[0]).unwrap();
-        assert_eq!(Features::decode(&own).unwrap().nickname, "host1");
+        assert_eq!(PeerFeatures::decode(&own).unwrap().nickname, "host1");
 
         let (bytes, mut opener) = captured(capture::WRONG_PASSWORD, secret, true);
         for message in sealed_messages(&bytes) {
@@ -459,12 +474,12 @@ fn captured_version_1_connections_decrypt() {
             );
 
             while let Some(value) = decoder.next_value().unwrap() {
-                let Value::Bytes(sealed) = value else {
+                let GobValue::Bytes(sealed) = value else {
                     panic!("{value:?}");
                 };
                 let opened = open(&mut opener, &sealed).unwrap();
                 // Sleeve's tags 1 to 3 are used only with peers that do not send `Overlays`.
-                let known = Message::decode(&opened).unwrap().is_some();
+                let known = MeshMessage::decode(&opened).unwrap().is_some();
                 assert!(known != matches!(opened[0], 1..=3));
                 messages += 1;
             }
@@ -479,7 +494,7 @@ fn captured_version_1_connections_decrypt() {
 async fn trust_is_exchanged() {
     let (a, b): (TcpStream, TcpStream) = pair().await;
     let password: Password = "p".parse().unwrap();
-    let trusting = Features {
+    let trusting = PeerFeatures {
         trusted: true,
         ..features(1)
     };
@@ -499,7 +514,8 @@ async fn trust_is_exchanged() {
     assert!(a.session.is_some() && b.session.is_some());
 }
 
-/// Returns the credentials of the creator of a cluster. Its key and its recovery key follow from `number`.
+/// Returns the credentials of the creator of a cluster. Its key and its recovery key follow from
+/// `number`.
 fn creator(number: u8) -> Credentials {
     let key = SecretKey::from(Hex([number; 32]));
     let host = Applicant {
@@ -533,7 +549,7 @@ async fn both_ends_of_tls_get_the_same_new_key() {
             tokio::try_join!(end(a, Direction::Inbound), end(b, Direction::Outbound)).unwrap();
         assert!(a.session.is_some() && a.session == b.session && !keys.contains(&a.session));
 
-        let large = Message::Reconcile(vec![7; 1 << 20]);
+        let large = MeshMessage::Reconcile(vec![7; 1 << 20]);
         let body = large.encode();
         let ((), received) = tokio::try_join!(a.writer.send(&body), b.reader.next()).unwrap();
         assert_eq!(received, large);
@@ -555,7 +571,7 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
     let features = features(1);
 
     let stranger = async {
-        let mut link = Connected::new(b, Duration::from_secs(60)).unwrap();
+        let mut link = EstablishedConnection::new(b, Duration::from_secs(60)).unwrap();
         establish::exchange_headers(&mut link, 3..=3, Direction::Outbound)
             .await
             .unwrap();

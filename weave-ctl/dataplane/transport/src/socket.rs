@@ -1,5 +1,5 @@
-//! Sockets of the control connection: dialling, listening, options, and error texts in Go's wording (wire.md
-//! 2.1).
+//! Sockets of the control connection: dialling, listening, options, and error texts in Go's wording
+//! (wire.md 2.1).
 
 use std::io;
 use std::mem::offset_of;
@@ -12,30 +12,32 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 use weave_mesh::heartbeats::TURN;
-use weave_mesh::targets::Effort;
+use weave_mesh::targets::DialEffort;
 pub use weave_types::socket_address::canonical;
 use weave_types::sockopt;
 
-/// Timeout of a connection attempt. Weave Net waits for the kernel's timeout, some minutes (wire.md 12.6).
+/// Timeout of a connection attempt. Weave Net waits for the kernel's timeout, some minutes (wire.md
+/// 12.6).
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a brief attempt. The kernel would repeat the SYN after a second.
 const BRIEF_TIMEOUT: Duration = Duration::from_millis(900);
-/// Maximum time that sent data or keepalive probes may stay unacknowledged. Detects a dead or unreachable
-/// host long before the limit of 60 s without a message (wire.md 12.5). The remote's kernel answers, so Weave
-/// Net needs no support for this.
+/// Maximum time that sent data or keepalive probes may stay unacknowledged. Detects a dead or
+/// unreachable host long before the limit of 60 s without a message (wire.md 12.5). The remote's
+/// kernel answers, so Weave Net needs no support for this.
 pub(crate) const USER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a TCP segment, in bytes. It fits any path that carries IPv6, so that the connection does not stall on
-/// an MTU-limited path that sends no ICMP errors.
+/// Maximum size of a TCP segment, in bytes. It fits any path that carries IPv6, so that the
+/// connection does not stall on an MTU-limited path that sends no ICMP errors.
 const MAX_SEGMENT: u32 = 1220;
 /// Idle time before the first keepalive probe.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(4);
-/// Interval between unanswered keepalive probes. Six probes fit into [`USER_TIMEOUT`]. At 5 % packet loss in each
-/// direction, six probes in a row fail once in a million times, whereas two would fail once in a hundred.
+/// Interval between unanswered keepalive probes. Six probes fit into [`USER_TIMEOUT`]. At 5 %
+/// packet loss in each direction, six probes in a row fail once in a million times, whereas two
+/// would fail once in a hundred.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const BACKLOG: i32 = 1024;
 
-/// Shortest round trip of the last minutes (`TCP_INFO`); `None` before the first measurement. The kernel's average would mostly
-/// show the other end's delayed acknowledgements.
+/// Shortest round trip of the last minutes (`TCP_INFO`); `None` before the first measurement. The
+/// kernel's average would mostly show the other end's delayed acknowledgements.
 pub(crate) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
     let average = sockopt::tcp_info(socket, offset_of!(libc::tcp_info, tcpi_rtt)).ok()?;
     let shortest = sockopt::tcp_info(socket, offset_of!(libc::tcp_info, tcpi_min_rtt)).ok()?;
@@ -51,7 +53,7 @@ pub(crate) const TIMEOUT: &str = "i/o timeout";
 ///
 /// The error text has the format of Weave Net: `dial tcp :0->IP:PORT: connect: no route to host`.
 pub async fn dial(address: SocketAddr, bind: Option<IpAddr>) -> io::Result<TcpStream> {
-    dial_with(address, bind, Effort::Full).await
+    dial_with(address, bind, DialEffort::Full).await
 }
 
 /// Like [`dial`], with a choice of the timeout.
@@ -61,11 +63,11 @@ pub async fn dial(address: SocketAddr, bind: Option<IpAddr>) -> io::Result<TcpSt
 pub async fn dial_with(
     address: SocketAddr,
     bind: Option<IpAddr>,
-    effort: Effort,
+    effort: DialEffort,
 ) -> io::Result<TcpStream> {
     let limit = match effort {
-        Effort::Full => CONNECT_TIMEOUT,
-        Effort::Brief => BRIEF_TIMEOUT,
+        DialEffort::Full => CONNECT_TIMEOUT,
+        DialEffort::Brief => BRIEF_TIMEOUT,
     };
     let from = bind.map_or_else(|| ":0".to_owned(), |ip| SocketAddr::new(ip, 0).to_string());
     let failed =
@@ -89,9 +91,9 @@ pub async fn dial_with(
     }
 }
 
-/// Listens on `host`, or on all IPv4 and IPv6 addresses; on IPv4 only if the kernel lacks IPv6. Port 0
-/// selects a free port. Must be called within a tokio runtime. Pass the addresses of accepted connections to
-/// [`canonical`].
+/// Listens on `host`, or on all IPv4 and IPv6 addresses; on IPv4 only if the kernel lacks IPv6.
+/// Port 0 selects a free port. Must be called within a tokio runtime. Pass the addresses of
+/// accepted connections to [`canonical`].
 ///
 /// # Errors
 /// If the port is in use, or the kernel refuses the socket or its options.
@@ -150,8 +152,9 @@ pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
 }
 
-/// Makes the first keepalive probe wait until a heartbeat is a second late. The kernel gives up when the next probe is due,
-/// as [`USER_TIMEOUT`] has passed by then, so that interval leaves time for retransmissions of the heartbeat.
+/// Makes the first keepalive probe wait until a heartbeat is a second late. The kernel gives up
+/// when the next probe is due, as [`USER_TIMEOUT`] has passed by then, so that interval leaves time
+/// for retransmissions of the heartbeat.
 pub(crate) fn delay_probes(socket: &impl AsRawFd) -> io::Result<()> {
     let turn = TURN.as_secs() as i32;
     sockopt::set(socket, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, turn - 1)?;

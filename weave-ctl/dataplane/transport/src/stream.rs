@@ -7,7 +7,7 @@ use libc::{IPPROTO_TCP, TCP_NOTSENT_LOWAT};
 use tokio::io::{AsyncRead, AsyncWrite};
 use weave_types::sockopt;
 
-use super::establish::{Connected, HEADER_TIMEOUT};
+use super::establish::{EstablishedConnection, HEADER_TIMEOUT};
 use weave_mesh::handshake::{HEADER, STREAM, header};
 
 /// Maximum number of bytes that wait in the kernel without having been sent.
@@ -31,7 +31,7 @@ impl Stream {
         let socket = super::dial(to, from).await?;
 
         let negotiate = async {
-            let mut link = Connected::new(socket, HEADER_TIMEOUT)?;
+            let mut link = EstablishedConnection::new(socket, HEADER_TIMEOUT)?;
             link.writer
                 .write(&[&header(&(STREAM..=STREAM))[..], &ticket.to_be_bytes()].concat())
                 .await?;
@@ -41,8 +41,8 @@ impl Stream {
     }
 }
 
-impl From<Connected> for Stream {
-    fn from(link: Connected) -> Self {
+impl From<EstablishedConnection> for Stream {
+    fn from(link: EstablishedConnection) -> Self {
         // A failure is ignored: without the option, frames just queue longer in the kernel.
         if let Some(socket) = &link.reader.socket {
             let _ = sockopt::set(socket, IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT);

@@ -11,11 +11,11 @@ use weave_types::name::ShortId;
 
 use super::establish::HandshakeParameters;
 use super::*;
-use weave_mesh::handshake::{Features, HEADER};
-use weave_mesh::message::Envelope;
+use weave_mesh::handshake::{HEADER, PeerFeatures};
+use weave_mesh::message::GossipEnvelope;
 
-pub(crate) fn features(number: u64) -> Features {
-    Features {
+pub(crate) fn features(number: u64) -> PeerFeatures {
+    PeerFeatures {
         name: PeerName::from_u64(number).unwrap(),
         nickname: format!("host{number}"),
         uid: number << 8,
@@ -34,7 +34,7 @@ pub(crate) async fn pair() -> (TcpStream, TcpStream) {
     (listener.accept().await.unwrap().0, dialled)
 }
 
-async fn connected() -> (Connected, Connected) {
+async fn connected() -> (EstablishedConnection, EstablishedConnection) {
     let (a, b) = pair().await;
     let ours = features(1);
     let theirs = features(2);
@@ -54,7 +54,10 @@ async fn connected() -> (Connected, Connected) {
 /// Performs a handshake with a remote that sends `bytes` and then closes its sending half.
 async fn handshake_with(
     bytes: &[u8],
-) -> (Result<(Connected, Features), HandshakeFailure>, TcpStream) {
+) -> (
+    Result<(EstablishedConnection, PeerFeatures), HandshakeFailure>,
+    TcpStream,
+) {
     let (stream, mut remote) = pair().await;
     remote.write_all(bytes).await.unwrap();
     remote.shutdown().await.unwrap();
@@ -72,7 +75,7 @@ async fn failure(bytes: &[u8]) -> String {
 async fn messages_are_exchanged() {
     let (mut a, mut b) = connected().await;
 
-    let gossip = Message::Gossip(Envelope {
+    let gossip = MeshMessage::Gossip(GossipEnvelope {
         channel: "topology".into(),
         source: PeerName::from_u64(1).unwrap(),
         payload: vec![7; 300_000],
@@ -81,8 +84,11 @@ async fn messages_are_exchanged() {
     let (sent, received) = tokio::join!(a.writer.send(&body), b.reader.next());
     assert_eq!((sent, received), (Ok(()), Ok(gossip)));
 
-    b.writer.send(&Message::Heartbeat.encode()).await.unwrap();
-    assert_eq!(a.reader.next().await, Ok(Message::Heartbeat));
+    b.writer
+        .send(&MeshMessage::Heartbeat.encode())
+        .await
+        .unwrap();
+    assert_eq!(a.reader.next().await, Ok(MeshMessage::Heartbeat));
 
     let too_large = a.writer.send(&vec![0; MAX_BODY + 1]).await.unwrap_err();
     assert_eq!(
@@ -102,7 +108,8 @@ async fn a_reset_is_reported_as_by_weave_net() {
         b.local, b.remote
     );
 
-    // Connecting to no address resets the connection, as closing does, without announcing the end of the stream first.
+    // Connecting to no address resets the connection, as closing does, without announcing the end
+    // of the stream first.
     let nowhere = libc::sockaddr {
         sa_family: libc::AF_UNSPEC as _,
         sa_data: [0; 14],
@@ -146,9 +153,9 @@ async fn captured_session() {
     assert_eq!(theirs.name.to_string(), "02:00:00:00:00:0b");
     assert_eq!(theirs.conn_id, 17_575_438_686_995_783_316);
 
-    assert_eq!(connected.reader.next().await, Ok(Message::Heartbeat));
+    assert_eq!(connected.reader.next().await, Ok(MeshMessage::Heartbeat));
     assert_eq!(connected.reader.skipped, 0);
-    let control = Message::OverlayControl {
+    let control = MeshMessage::OverlayControl {
         index: 1,
         tag: 1,
         data: vec![],
@@ -158,7 +165,7 @@ async fn captured_session() {
 
     connected
         .writer
-        .send(&Message::Heartbeat.encode())
+        .send(&MeshMessage::Heartbeat.encode())
         .await
         .unwrap();
     drop(connected.writer);
@@ -298,7 +305,7 @@ async fn silent_remotes_time_out() {
 #[tokio::test]
 async fn a_cancelled_read_loses_no_data() {
     let (mut a, mut b) = connected().await;
-    let message = Message::OverlayControl {
+    let message = MeshMessage::OverlayControl {
         index: 0,
         tag: 1,
         data: vec![5; 20],

@@ -1,5 +1,5 @@
-//! Protocol version 3: TLS 1.3 with raw public keys (RFC 7250), and the messages by which hosts then show that they are
-//! members, or ask to join (wire.md 13.3, 13.4).
+//! Protocol version 3: TLS 1.3 with raw public keys (RFC 7250), and the messages by which hosts
+//! then show that they are members, or ask to join (wire.md 13.3, 13.4).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::{ConnectionCommon, Error};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use super::establish::{Connected, Direction, HandshakeFailure, exchange_headers};
+use super::establish::{Direction, EstablishedConnection, HandshakeFailure, exchange_headers};
 use super::{Reader, TransportError, Writer};
-use weave_membership::roster::token::Token;
+use weave_membership::roster::token::JoinToken;
 use weave_membership::roster::{
-    Applicant, Credentials, Fingerprint, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey,
+    AdmissionRefusal, Applicant, Credentials, Fingerprint, Hex, HostRole, PublicKey, Roster,
+    SecretKey, SignaturePurpose,
 };
 use weave_membership::tls::{client_config, peer_key, provider, server_config};
 use weave_mesh::crypto::SessionKey;
@@ -27,19 +28,20 @@ const EXPORTER: &[u8] = b"EXPORTER-weave-overlays";
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Hello {
-    /// The sender is a member, by these admissions. Revocations that the recovery key has signed follow them.
+    /// The sender is a member, by these admissions. Revocations that the recovery key has signed
+    /// follow them.
     Member(Vec<String>),
     /// The dialling host wants to join, with the secret of a token.
     Join(Hex<16>, Applicant),
     /// Answer to `Join`, and to `Member` of an expired host that is admitted again.
     Joined(Vec<String>),
     /// The sender refuses the receiver. The records prove a revocation.
-    Refused(Refusal, Vec<String>),
+    Refused(AdmissionRefusal, Vec<String>),
 }
 
 /// Encodes the answer to a `Hello::Join`.
 #[must_use]
-pub fn join_answer(result: Result<Vec<String>, Refusal>) -> Vec<u8> {
+pub fn join_answer(result: Result<Vec<String>, AdmissionRefusal>) -> Vec<u8> {
     let hello = result.map_or_else(|why| Hello::Refused(why, Vec::new()), Hello::Joined);
     serde_json::to_vec(&hello).unwrap_or_default()
 }
@@ -54,7 +56,7 @@ fn export_key<Side>(tls: &ConnectionCommon<Side>) -> Result<SessionKey, Error> {
 
 /// Runs the handshake of TLS. Returns the remote's key and the key of the overlays.
 async fn start_tls(
-    link: &mut Connected,
+    link: &mut EstablishedConnection,
     key: &SecretKey,
     direction: Direction,
 ) -> Result<(PublicKey, SessionKey), Box<dyn std::error::Error + Send + Sync>> {
@@ -88,7 +90,7 @@ async fn start_tls(
 
 /// Encrypts a connection after the headers, within the reader's deadline. Returns the remote's key.
 pub(crate) async fn encrypt(
-    link: &mut Connected,
+    link: &mut EstablishedConnection,
     key: &SecretKey,
     direction: Direction,
 ) -> Result<PublicKey, HandshakeFailure> {
@@ -118,22 +120,23 @@ async fn receive(reader: &mut Reader, max: usize) -> Result<Hello, HandshakeFail
 }
 
 /// Role of the remote, as the handshake has shown it.
-pub(crate) enum Remote {
+pub(crate) enum RemoteRole {
     /// Member, with its key and its admissions.
     Member(PublicKey, Vec<String>),
     /// Host that wants to join, with its key and the ID of its token.
     Applicant(PublicKey, Fingerprint, Applicant),
 }
 
-/// Encrypts a connection, and checks that both ends are members. The listener reveals nothing about itself until it has checked the remote.
+/// Encrypts a connection, and checks that both ends are members. The listener reveals nothing about
+/// itself until it has checked the remote.
 pub(crate) async fn authenticate(
-    link: &mut Connected,
+    link: &mut EstablishedConnection,
     ours: &Credentials,
     direction: Direction,
-) -> Result<Remote, HandshakeFailure> {
+) -> Result<RemoteRole, HandshakeFailure> {
     let key = encrypt(link, &ours.key, direction).await?;
     let remote = link.remote;
-    let Connected { reader, writer, .. } = link;
+    let EstablishedConnection { reader, writer, .. } = link;
 
     let roster = &ours.roster;
     let hello =
@@ -142,15 +145,17 @@ pub(crate) async fn authenticate(
     let is_known = roster.member(key).is_some();
     let role = roster.hosts().get(&key).map(|host| host.role);
 
-    let verdict = if role == Some(Role::Revoked) {
-        // The revocation may be void, so accept from this remote only the records that the recovery key has signed.
+    let verdict = if role == Some(HostRole::Revoked) {
+        // The revocation may be void, so accept from this remote only the records that the recovery
+        // key has signed.
         if direction == Direction::Inbound
             && let Ok(Hello::Member(lines)) = receive(reader, MAX_FEATURES).await
         {
             root_revocations = lines;
-            root_revocations.retain(|line| Purpose::Roster.signer(line) == Some(roster.root()));
+            root_revocations
+                .retain(|line| SignaturePurpose::Roster.signer(line) == Some(roster.root()));
         }
-        Err(Refusal::Revoked)
+        Err(AdmissionRefusal::Revoked)
     } else {
         if direction == Direction::Outbound {
             send(writer, &hello).await?;
@@ -158,18 +163,18 @@ pub(crate) async fn authenticate(
         match receive(reader, if is_known { MAX_BODY } else { MAX_FEATURES }).await? {
             Hello::Member(chain) => match roster.check(key, &chain) {
                 // The admission that this host has signed stands for the token.
-                Err(Refusal::Expired)
+                Err(AdmissionRefusal::Expired)
                     if direction == Direction::Inbound
                         && let Some((lessor, token, host)) =
                             roster.expired_admission(key, &chain)
                         && lessor == ours.key.public() =>
                 {
-                    return Ok(Remote::Applicant(key, token, host));
+                    return Ok(RemoteRole::Applicant(key, token, host));
                 }
                 checked => checked.map(|_| chain),
             },
             Hello::Joined(records) if is_known => {
-                let why = Refusal::Expired;
+                let why = AdmissionRefusal::Expired;
                 return Err(HandshakeFailure::Refused {
                     remote,
                     why,
@@ -177,7 +182,7 @@ pub(crate) async fn authenticate(
                 });
             }
             Hello::Join(secret, host) if direction == Direction::Inbound => {
-                return Ok(Remote::Applicant(key, secret.fingerprint(), host));
+                return Ok(RemoteRole::Applicant(key, secret.fingerprint(), host));
             }
             // Anybody can send a refusal, so it only counts if it comes from a known member.
             Hello::Refused(why, records) if is_known => {
@@ -187,7 +192,7 @@ pub(crate) async fn authenticate(
                     records,
                 });
             }
-            _ => Err(Refusal::NotMember),
+            _ => Err(AdmissionRefusal::NotMember),
         }
     };
 
@@ -197,7 +202,7 @@ pub(crate) async fn authenticate(
                 send(writer, &hello).await?;
             }
             reader.authenticated().store(true, Ordering::Relaxed);
-            Ok(Remote::Member(key, chain))
+            Ok(RemoteRole::Member(key, chain))
         }
         Err(why) => {
             // Ignore a failure to send, as the refusal is the error to report.
@@ -210,20 +215,20 @@ pub(crate) async fn authenticate(
 }
 
 /// Connection to the issuer of a token, which has proved its key.
-pub struct Issuer(Connected);
+pub struct IssuerConnection(EstablishedConnection);
 
-impl Issuer {
+impl IssuerConnection {
     /// Checks that the host at the other end has issued the token. Nothing secret is sent.
     ///
     /// # Errors
-    /// [`HandshakeFailure::Impostor`] if the host is not the issuer. Also fails if the connection or the
-    /// handshake does.
+    /// [`HandshakeFailure::Impostor`] if the host is not the issuer. Also fails if the connection
+    /// or the handshake does.
     pub async fn meet(
         stream: tokio::net::TcpStream,
-        token: &Token,
+        token: &JoinToken,
         key: &SecretKey,
     ) -> Result<Self, HandshakeFailure> {
-        let mut link = Connected::new(stream, super::establish::HEADER_TIMEOUT)?;
+        let mut link = EstablishedConnection::new(stream, super::establish::HEADER_TIMEOUT)?;
         let remote = link.remote;
 
         match exchange_headers(&mut link, KEYS..=KEYS, Direction::Outbound).await {
@@ -245,15 +250,15 @@ impl Issuer {
     /// Uses the token, and returns the roster in which this host is a member.
     ///
     /// # Errors
-    /// If the issuer refuses, the connection fails, or the answer is not a roster of the token's cluster with
-    /// this host.
+    /// If the issuer refuses, the connection fails, or the answer is not a roster of the token's
+    /// cluster with this host.
     pub async fn join(
         self,
-        token: &Token,
+        token: &JoinToken,
         key: &SecretKey,
         host: Applicant,
     ) -> Result<Roster, HandshakeFailure> {
-        let Connected {
+        let EstablishedConnection {
             mut reader,
             mut writer,
             remote,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use weave_types::fallback::Fallback;
 use weave_types::path_table::RelayReason;
 
-use super::{Attempt, OverlayInUse, Remote, State};
+use super::{ConnectionAttempt, OverlayInUse, RemotePeerStatus, State};
 
 /// Connection of this peer, or an attempt to connect.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -26,15 +26,15 @@ pub struct Connection {
     pub attrs: Option<BTreeMap<String, Value>>,
     /// Extension: properties of the neighbour, once connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub remote: Option<Remote>,
+    pub remote: Option<RemotePeerStatus>,
     /// Extension: last error and next retry, after a failed attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub attempt: Option<Attempt>,
+    pub attempt: Option<ConnectionAttempt>,
 }
 
 impl Connection {
-    /// Returns the description of a pending or established connection. `encrypted` is `None` without a
-    /// password; `overlay` is `fastdp`, `sleeve` or `none`; `peer` is `NAME(NICK)`.
+    /// Returns the description of a pending or established connection. `encrypted` is `None`
+    /// without a password; `overlay` is `fastdp`, `sleeve` or `none`; `peer` is `NAME(NICK)`.
     #[must_use]
     pub fn peer_info(encrypted: Option<bool>, overlay: &str, peer: &str) -> String {
         let encryption = match encrypted {
@@ -83,7 +83,8 @@ impl Connection {
         self.attr(Transport::ATTRIBUTE) == Some(Transport::Bypass.as_str())
     }
 
-    /// Returns the description of a failed attempt; `retry` is `None` if no further attempt follows.
+    /// Returns the description of a failed attempt; `retry` is `None` if no further attempt
+    /// follows.
     #[must_use]
     pub fn failed_info(error: &str, retry: Option<std::time::SystemTime>) -> String {
         let retry = retry.map_or_else(|| "never".to_owned(), weave_types::calendar::with_zone);

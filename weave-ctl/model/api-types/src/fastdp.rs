@@ -16,7 +16,8 @@ pub struct FastDatapath {
     /// Whether the user has turned the fast path off.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_disabled: bool,
-    /// Present if Open vSwitch forwards the frames. The BPF programs, if loaded, then only check packets.
+    /// Present if Open vSwitch forwards the frames. The BPF programs, if loaded, then only check
+    /// packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open_vswitch: Option<OpenVswitch>,
     /// Method by which programs are attached to interfaces: `tcx` or `clsact`.
@@ -24,12 +25,12 @@ pub struct FastDatapath {
     /// Kind of new containers' interfaces: `netkit`, or `veth` with the reason in parentheses.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub interfaces: String,
-    pub program: Program,
+    pub program: ProgramStatus,
     /// Optional XDP programs on the underlay.
     #[serde(rename = "XDP")]
     pub xdp: Xdp,
     #[serde(rename = "MTU")]
-    pub mtu: Overlay,
+    pub mtu: OverlayMtu,
     /// Interfaces of the host that carry VXLAN.
     pub underlay: Vec<Underlay>,
     /// Peers that the fast path reaches directly or through another peer.
@@ -45,13 +46,13 @@ pub struct FastDatapath {
     pub counters: BTreeMap<String, u64>,
     /// Latest source address that was refused to each container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub refusals: Vec<Refusal>,
+    pub refusals: Vec<RefusedSource>,
 }
 
 /// Source address that a container has used without permission, so that its frames were dropped.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Refusal {
+pub struct RefusedSource {
     /// Name of the container, or else of its port.
     pub container: String,
     /// IP address, if the frame had one.
@@ -117,7 +118,7 @@ pub struct OpenVswitch {
 /// State of the BPF programs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Program {
+pub struct ProgramStatus {
     /// Whether the programs are loaded.
     pub loaded: bool,
     /// Version of the object file, or the reason why it is not loaded.
@@ -137,7 +138,7 @@ pub struct Xdp {
 /// MTU of the overlay.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Overlay {
+pub struct OverlayMtu {
     /// MTU in bytes.
     pub bytes: u32,
     /// Reason for the value.

@@ -1,4 +1,5 @@
-//! Report sections for `weave-ctl doctor`, an extension to Weave Net's report. Empty ones are omitted.
+//! Report sections for `weave-ctl doctor`, an extension to Weave Net's report. Empty ones are
+//! omitted.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use crate::v1::restore::RestoreProgress;
 /// State of the daemon's process.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Process {
+pub struct ProcessStatus {
     /// Process ID.
     #[serde(rename = "PID")]
     pub pid: u32,
@@ -44,7 +45,7 @@ pub struct Process {
     pub problems: Vec<String>,
 }
 
-impl Process {
+impl ProcessStatus {
     /// Returns a text with the reason why nothing can be saved; `None` while the disk works.
     #[must_use]
     pub fn disk_failure(&self) -> Option<String> {
@@ -70,7 +71,7 @@ fn is_zero(number: &u32) -> bool {
 /// Properties of a neighbour and of the path to it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Remote {
+pub struct RemotePeerStatus {
     /// Name of the peer.
     pub name: String,
     /// Nickname of the peer.
@@ -113,7 +114,8 @@ pub struct Remote {
     /// Address to which frames go, if its IP address is not that of the connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_address: Option<std::net::SocketAddr>,
-    /// Shortest recent round trip, in microseconds: over TCP, or of probes if frames take another route.
+    /// Shortest recent round trip, in microseconds: over TCP, or of probes if frames take another
+    /// route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_micros: Option<u64>,
     /// Traffic to and from the neighbour, by overlay.
@@ -174,10 +176,11 @@ pub struct RisingDrops {
     pub packets: u64,
 }
 
-/// Address that a host may not use, as it is neither in its part of the allocation range nor granted to it.
+/// Address that a host may not use, as it is neither in its part of the allocation range nor
+/// granted to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Unallowed {
+pub struct UnallowedAddress {
     /// Peer name of the host.
     pub host: String,
     /// Source of a packet from that host, or destination of one for it.
@@ -208,7 +211,8 @@ pub enum Notice {
     },
     /// The container with this name has had rules, and has lost its last weave interface.
     CutOff(String),
-    /// The container with this name is on one of Docker's weave networks, but has no interface there.
+    /// The container with this name is on one of Docker's weave networks, but has no interface
+    /// there.
     InterfaceLost(String),
     /// Containers run without a function that weave could not provide.
     #[serde(rename_all = "PascalCase")]
@@ -241,7 +245,7 @@ pub enum Notice {
 /// State of an attempt to connect.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Attempt {
+pub struct ConnectionAttempt {
     /// Error of the latest failed attempt.
     pub error: String,
     /// Stable code of that error.
@@ -250,8 +254,8 @@ pub struct Attempt {
     /// Name of the peer that last listened at the address, if this host remembers one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// Seconds until the next attempt. `None` if an attempt is running or, in state `failed`, if none will
-    /// follow.
+    /// Seconds until the next attempt. `None` if an attempt is running or, in state `failed`, if
+    /// none will follow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_seconds: Option<u64>,
 }
@@ -259,7 +263,7 @@ pub struct Attempt {
 /// Peer that uses the name of this peer.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Collision {
+pub struct PeerNameCollision {
     /// Name used by both peers.
     pub name: String,
     /// Nickname of the other peer.
@@ -295,8 +299,8 @@ pub struct IpamConflict {
     pub since_seconds: u64,
 }
 
-/// Address in use on this host and on another one: another peer took over its range, or both hosts allocated
-/// it while they were disconnected.
+/// Address in use on this host and on another one: another peer took over its range, or both hosts
+/// allocated it while they were disconnected.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LostAddress {
@@ -310,7 +314,8 @@ pub struct LostAddress {
     /// Shortened ID of the container on the other host; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub their_ident: String,
-    /// Whether this host, being ephemeral, keeps the container disconnected instead of using the address.
+    /// Whether this host, being ephemeral, keeps the container disconnected instead of using the
+    /// address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_disconnected: bool,
     /// Time since the detection, in seconds.

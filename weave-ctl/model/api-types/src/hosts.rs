@@ -9,7 +9,8 @@ use crate::Report;
 use crate::v1::cluster::Grants;
 
 impl Report {
-    /// Returns the addresses at which this host reaches other hosts, or expects those that are down.
+    /// Returns the addresses at which this host reaches other hosts, or expects those that are
+    /// down.
     #[must_use]
     pub fn peer_addresses(&self) -> BTreeSet<IpAddr> {
         let connected = self
@@ -71,7 +72,7 @@ pub struct Cluster {
     pub warnings: Vec<String>,
     /// Addresses, names and projects of this host that the other hosts refuse.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub refused: Vec<Refused>,
+    pub refused: Vec<RefusedResource>,
     /// Hosts by nickname.
     pub hosts: Vec<Host>,
 }
@@ -91,7 +92,7 @@ impl Cluster {
 /// Address, name or project of this host that lacks a grant, or is outside its scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Refused {
+pub struct RefusedResource {
     /// Command with which an admin allows it; `None` if nothing does.
     pub command: Option<String>,
     /// What is refused, such as `the name a.b.weave.local`.

@@ -20,17 +20,20 @@ pub struct Ipam {
     pub active_ips: u64,
     /// Subnet for requests that do not specify one, as CIDR.
     pub default_subnet: String,
-    /// Extension: prefix of the IPv6 addresses that the allocated addresses imply; absent for IPv4 only.
+    /// Extension: prefix of the IPv6 addresses that the allocated addresses imply; absent for IPv4
+    /// only.
     #[serde(
         rename = "IPv6Prefix",
         default,
         skip_serializing_if = "Option::is_none"
     )]
     pub ipv6_prefix: Option<String>,
-    /// Extension: number of addresses in the default subnet that are free according to reachable peers.
+    /// Extension: number of addresses in the default subnet that are free according to reachable
+    /// peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_subnet_free: Option<u64>,
-    /// Extension: subnets in which this host has no free address, and gets no more because of its quota.
+    /// Extension: subnets in which this host has no free address, and gets no more because of its
+    /// quota.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quota_reached: Vec<String>,
     /// Entries of the ring. A range that wraps around is split in two.
@@ -45,13 +48,15 @@ pub struct Ipam {
     /// Extension: age of the oldest pending allocation, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_seconds: Option<u64>,
-    /// Extension: whether allocation is paused, because this host is ephemeral and has no lease, or is on hold after a restore.
+    /// Extension: whether allocation is paused, because this host is ephemeral and has no lease, or
+    /// is on hold after a restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
     /// Extension: whether a restore is the reason for `withheld`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_on_hold: bool,
-    /// Whether the first request for an address would create the ring. Known only inside the daemon.
+    /// Whether the first request for an address would create the ring. Known only inside the
+    /// daemon.
     #[serde(skip)]
     pub can_create_ring: bool,
     /// Peer that has not yet confirmed that it has the addresses of this host, which is leaving.

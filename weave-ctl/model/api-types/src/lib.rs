@@ -1,4 +1,5 @@
-//! Status report of the daemon, with the keys and the key order of Weave Net's JSON (control.md 3.4).
+//! Status report of the daemon, with the keys and the key order of Weave Net's JSON (control.md
+//! 3.4).
 //!
 //! Fields marked "extension" do not exist in Weave Net's report.
 #![forbid(unsafe_code)]
@@ -19,15 +20,15 @@ pub mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use fastdp::{FastDatapath, NextHop, Overlay, Program, Underlay, Xdp};
+pub use fastdp::{FastDatapath, NextHop, OverlayMtu, ProgramStatus, Underlay, Xdp};
 pub use health::{
-    Attempt, ClockSkew, Collision, IpamConflict, LostAddress, Notice, OverlayInUse, Process,
-    Remote, Repairs, RisingDrops, Unallowed,
+    ClockSkew, ConnectionAttempt, IpamConflict, LostAddress, Notice, OverlayInUse,
+    PeerNameCollision, ProcessStatus, RemotePeerStatus, Repairs, RisingDrops, UnallowedAddress,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 pub use sleeve::Sleeve;
-pub use traffic::{Channel, Gossip, MapFill, MapRepairs, Traffic, Volume};
+pub use traffic::{Gossip, GossipChannelStats, MapFill, MapRepairs, MessageVolume, Traffic};
 pub use weave_types::connection::ConnectionState as State;
 
 use crate::password::PasswordChange;
@@ -86,15 +87,16 @@ pub struct Report {
     /// Extension: kinds of dropped packets whose number keeps rising.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rising_drops: Vec<RisingDrops>,
-    /// Extension, with host keys: the latest address that each host has used without being allowed to.
+    /// Extension, with host keys: the latest address that each host has used without being allowed
+    /// to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unallowed: Vec<Unallowed>,
+    pub unallowed: Vec<UnallowedAddress>,
     /// Extension: containers and networks that are not as their user expects.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub notices: BTreeSet<Notice>,
     /// Extension: process of the daemon.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub process: Option<Process>,
+    pub process: Option<ProcessStatus>,
 }
 
 /// Docker API proxy.
@@ -218,7 +220,8 @@ pub struct Router {
     /// Learned MAC addresses.
     #[serde(rename = "MACs", with = "nullable")]
     pub macs: Vec<Mac>,
-    /// Extension: targets whose names cannot be resolved, with the reason; `null` before the first DNS reply.
+    /// Extension: targets whose names cannot be resolved, with the reason; `null` before the first
+    /// DNS reply.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unresolved: BTreeMap<String, Option<String>>,
     /// Extension: reason why this peer has changed its name.
@@ -232,20 +235,23 @@ pub struct Router {
     pub password_change: Option<PasswordChange>,
     /// Extension: peers with the name of this peer, seen within the last ten minutes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub collisions: Vec<Collision>,
+    pub collisions: Vec<PeerNameCollision>,
     /// Extension: peers that are reachable without a TCP connection, and not idle.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub indirect_peers: Vec<IndirectPeer>,
-    /// Extension: names of the reachable peers of a partial mesh that get a path at their next packet.
+    /// Extension: names of the reachable peers of a partial mesh that get a path at their next
+    /// packet.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub idle_peers: BTreeSet<String>,
     /// Extension: all paths to each weave peer, as at `/v1/paths`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<v1::paths::PathTable>,
-    /// Extension: addresses at which neighbours see this host's UDP packets, if NAT has changed them.
+    /// Extension: addresses at which neighbours see this host's UDP packets, if NAT has changed
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub translated_addresses: Vec<std::net::SocketAddr>,
-    /// Extension: public addresses beyond NAT at which neighbours have dialled this host, or see it.
+    /// Extension: public addresses beyond NAT at which neighbours have dialled this host, or see
+    /// it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_addresses: Vec<std::net::SocketAddr>,
 }
@@ -258,14 +264,14 @@ impl Router {
     }
 
     /// Returns the connections whose neighbour is known.
-    pub fn remotes(&self) -> impl Iterator<Item = (&Connection, &Remote)> {
+    pub fn remotes(&self) -> impl Iterator<Item = (&Connection, &RemotePeerStatus)> {
         self.connections
             .iter()
             .filter_map(|connection| Some((connection, connection.remote.as_ref()?)))
     }
 
     /// Returns the connections whose latest attempt has failed.
-    pub fn attempts(&self) -> impl Iterator<Item = (&Connection, &Attempt)> {
+    pub fn attempts(&self) -> impl Iterator<Item = (&Connection, &ConnectionAttempt)> {
         self.connections
             .iter()
             .filter_map(|connection| Some((connection, connection.attempt.as_ref()?)))
@@ -360,7 +366,8 @@ pub struct Dns {
     /// All entries, including deleted ones.
     #[serde(with = "nullable")]
     pub entries: Vec<DnsEntry>,
-    /// Number of live entries of this peer. Set only for the metrics, for which `entries` is left empty.
+    /// Number of live entries of this peer. Set only for the metrics, for which `entries` is left
+    /// empty.
     #[serde(skip)]
     pub own_live: Option<usize>,
     /// Extension: number of queries since the start, by result.
@@ -401,8 +408,8 @@ pub struct DnsEntry {
 }
 
 impl Report {
-    /// Serialises the report as JSON with an indent of four and without a final newline. `<`, `>` and `&` are
-    /// escaped as in Weave Net.
+    /// Serialises the report as JSON with an indent of four and without a final newline. `<`, `>`
+    /// and `&` are escaped as in Weave Net.
     ///
     /// # Errors
     /// If a value has no representation in JSON.
@@ -416,8 +423,8 @@ impl Report {
     }
 }
 
-/// Escapes `<`, `>`, `&` and line separators as Weave Net does. These characters occur only inside JSON
-/// strings.
+/// Escapes `<`, `>`, `&` and line separators as Weave Net does. These characters occur only inside
+/// JSON strings.
 pub fn escape_html(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_types::address::Cidr;
-use weave_types::network::{self, MAX_NETWORKS, State};
+use weave_types::network::{self, MAX_NETWORKS, NetworkStanding};
 
 use crate::Report;
 
@@ -55,12 +55,12 @@ pub enum NetworkState {
     Blocked,
 }
 
-impl From<State> for NetworkState {
-    fn from(state: State) -> Self {
+impl From<NetworkStanding> for NetworkState {
+    fn from(state: NetworkStanding) -> Self {
         match state {
-            State::Active => Self::Active,
-            State::Superseded => Self::Superseded,
-            State::Blocked => Self::Blocked,
+            NetworkStanding::Active => Self::Active,
+            NetworkStanding::Superseded => Self::Superseded,
+            NetworkStanding::Blocked => Self::Blocked,
         }
     }
 }

@@ -12,7 +12,8 @@ pub struct Policy {
     pub audited: usize,
     /// Reason why the kernel does not have the current rules.
     pub failure: Option<String>,
-    /// Files and objects that cannot be read, and containers whose traffic is denied because their labels are unknown.
+    /// Files and objects that cannot be read, and containers whose traffic is denied because their
+    /// labels are unknown.
     pub problems: Vec<String>,
     /// Containers of this host whose rules do not fit into the kernel.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -40,7 +41,8 @@ pub struct ClosedContainer {
     pub pod: Option<String>,
 }
 
-/// Container whose traffic with some hosts is denied, because they may take it for an earlier holder of its address.
+/// Container whose traffic with some hosts is denied, because they may take it for an earlier
+/// holder of its address.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Quarantine {
@@ -58,7 +60,8 @@ pub struct PolicyUsage {
     pub restricted: usize,
     /// Number of entries in the map of rules.
     pub rule_entries: usize,
-    /// Number of live entries in the fullest of the containers' tables of flows, by which replies are recognised.
+    /// Number of live entries in the fullest of the containers' tables of flows, by which replies
+    /// are recognised.
     pub flows: usize,
     /// Size of each table.
     pub flow_capacity: u32,

@@ -1,5 +1,5 @@
-//! Ways into the weave network through this host: its addresses there, and the services of `weave service`
-//! (docs/reference/services.md).
+//! Ways into the weave network through this host: its addresses there, and the services of `weave
+//! service` (docs/reference/services.md).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

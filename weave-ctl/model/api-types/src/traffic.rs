@@ -1,5 +1,5 @@
-//! Report sections on resource use: traffic by neighbour and overlay, gossip by channel, and fill levels of
-//! BPF maps.
+//! Report sections on resource use: traffic by neighbour and overlay, gossip by channel, and fill
+//! levels of BPF maps.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub struct Traffic {
 #[serde(rename_all = "PascalCase")]
 pub struct Gossip {
     /// Traffic by name of the channel; `other` for unknown channels.
-    pub channels: BTreeMap<String, Channel>,
+    pub channels: BTreeMap<String, GossipChannelStats>,
     /// Number of refused or dropped messages, by reason.
     pub refused: BTreeMap<String, u64>,
 }
@@ -32,11 +32,11 @@ pub struct Gossip {
 /// Gossip on one channel.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Channel {
+pub struct GossipChannelStats {
     /// Messages sent, by kind.
-    pub sent: BTreeMap<String, Volume>,
+    pub sent: BTreeMap<String, MessageVolume>,
     /// Messages received.
-    pub received: Volume,
+    pub received: MessageVolume,
     /// Number of received messages that were invalid.
     pub skipped: u64,
 }
@@ -44,7 +44,7 @@ pub struct Channel {
 /// Number and size of messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Volume {
+pub struct MessageVolume {
     pub messages: u64,
     /// Payload bytes.
     pub bytes: u64,

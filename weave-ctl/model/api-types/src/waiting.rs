@@ -13,7 +13,7 @@ pub const DATA_LOST: &str = "This host's data is lost. It waits for the address 
 
 /// Explanation of a wait for an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wait {
+pub struct AddressWait {
     /// Cause and remedy, beginning in lower case.
     pub reason: String,
     /// Whether the wait lasts until another host connects.
@@ -27,11 +27,12 @@ impl Report {
         self.process.as_ref()?.restore.as_ref()
     }
 
-    /// Returns the reason why this host cannot give out an address, on the assumption that a request is waiting.
+    /// Returns the reason why this host cannot give out an address, on the assumption that a
+    /// request is waiting.
     #[must_use]
-    pub fn address_wait(&self) -> Wait {
+    pub fn address_wait(&self) -> AddressWait {
         if let Some(hold) = self.restore() {
-            return Wait {
+            return AddressWait {
                 reason: format!("{hold}; 'weave doctor' says what to do"),
                 needs_peer: true,
             };
@@ -47,14 +48,15 @@ impl Report {
             .unwrap_or_default();
         let is_withheld = self.ipam.as_ref().is_some_and(|ipam| ipam.withheld);
 
-        Wait {
+        AddressWait {
             reason: format!("{reason}{failed}; 'weave doctor' says what to do"),
             // Hosts that are connected may soon decide without the missing ones.
             needs_peer: needs_peer && (is_withheld || self.router.peers.len() <= 1),
         }
     }
 
-    /// Returns why the allocator has no address to give out, and whether it takes another host to change that.
+    /// Returns why the allocator has no address to give out, and whether it takes another host to
+    /// change that.
     fn wait_reason(&self) -> (String, bool) {
         let none = Ipam::default();
         let ipam = self.ipam.as_ref().unwrap_or(&none);

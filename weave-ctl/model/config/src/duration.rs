@@ -1,4 +1,5 @@
-//! Durations in Go's syntax, as in Weave Net's flags: `5s`, `1m30s`, `1.5h`, `300ms`. Days are allowed too: `7d`.
+//! Durations in Go's syntax, as in Weave Net's flags: `5s`, `1m30s`, `1.5h`, `300ms`. Days are
+//! allowed too: `7d`.
 
 use std::str::FromStr;
 use std::time::Duration;

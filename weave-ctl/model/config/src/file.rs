@@ -10,7 +10,7 @@ use serde_json::Value;
 use toml::de::{DeTable, DeValue};
 use weave_types::paths::absolute;
 
-use crate::{Error, Layer, Origin, Problem, schema};
+use crate::{ConfigProblem, Error, Layer, OptionOrigin, schema};
 
 /// Path of the file, unless `WEAVE_CONFIG` names another.
 pub const DEFAULT_PATH: &str = "/etc/weave/config.toml";
@@ -27,9 +27,9 @@ const HEADER: &str = "\
 ## where each value comes from.
 ";
 
-fn error_at(path: &Path, line: usize, problem: Problem) -> Error {
+fn error_at(path: &Path, line: usize, problem: ConfigProblem) -> Error {
     Error {
-        origin: Origin::File {
+        origin: OptionOrigin::File {
             path: path.to_owned(),
             line,
         },
@@ -47,14 +47,24 @@ pub fn load(path: &Path) -> Result<Layer, Error> {
             return Ok(Layer::default());
         }
         // This includes a loop of symbolic links.
-        Err(error) => return Err(error_at(path, 0, Problem::Unreadable(error.to_string()))),
+        Err(error) => {
+            return Err(error_at(
+                path,
+                0,
+                ConfigProblem::Unreadable(error.to_string()),
+            ));
+        }
         Ok(_) => {}
     }
 
     match find_untrusted(&absolute(path)) {
         Ok(None) => read(path),
-        Ok(Some(part)) => Err(error_at(path, 0, Problem::Untrusted(part))),
-        Err(error) => Err(error_at(path, 0, Problem::Unreadable(error.to_string()))),
+        Ok(Some(part)) => Err(error_at(path, 0, ConfigProblem::Untrusted(part))),
+        Err(error) => Err(error_at(
+            path,
+            0,
+            ConfigProblem::Unreadable(error.to_string()),
+        )),
     }
 }
 
@@ -87,7 +97,8 @@ fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
         }
 
         if metadata.is_symlink() {
-            // `components` strips a trailing slash, which would make the kernel follow a further link without its being checked.
+            // `components` strips a trailing slash, which would make the kernel follow a further
+            // link without its being checked.
             let target = part.with_file_name(part.read_link()?);
             if let Some(untrusted) = find_untrusted(target.components().as_path())? {
                 return Ok(Some(untrusted));
@@ -101,7 +112,8 @@ fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
 fn is_protected(metadata: &Metadata) -> bool {
     let mode = metadata.mode();
     let others_can_write = mode & 0o002 != 0 || (metadata.gid() != 0 && mode & 0o020 != 0);
-    // In a sticky directory such as /tmp, only the owner of an entry can replace it. The mode of a link has no meaning.
+    // In a sticky directory such as /tmp, only the owner of an entry can replace it. The mode of a
+    // link has no meaning.
     let is_sticky = metadata.is_dir() && mode & 0o1000 != 0;
     metadata.uid() == 0 && (!others_can_write || is_sticky || metadata.is_symlink())
 }
@@ -111,7 +123,7 @@ fn is_protected(metadata: &Metadata) -> bool {
 /// # Errors
 /// The first problem in the file, with its line.
 pub fn read(path: &Path) -> Result<Layer, Error> {
-    let unreadable = |why: String| error_at(path, 0, Problem::Unreadable(why));
+    let unreadable = |why: String| error_at(path, 0, ConfigProblem::Unreadable(why));
     if path
         .metadata()
         .is_ok_and(|file| !file.is_file() || file.len() > MAX_SIZE)
@@ -138,7 +150,11 @@ pub(crate) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
     let table = DeTable::parse(text).map_err(|error| {
         let line = error.span().map_or(0, |span| line_at(text, span.start));
         // The parser's full message quotes the line, which may hold a misplaced secret.
-        error_at(path, line, Problem::Syntax(error.message().to_owned()))
+        error_at(
+            path,
+            line,
+            ConfigProblem::Syntax(error.message().to_owned()),
+        )
     })?;
     let mut entries: Vec<_> = table.get_ref().iter().collect();
     entries.sort_by_key(|(key, _)| key.span().start);
@@ -151,11 +167,11 @@ pub(crate) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
             DeValue::Array(items) => items.iter().map(|item| scalar(item.get_ref())).collect(),
             other => scalar(other).map(|text| vec![text]),
         };
-        let texts = texts.ok_or_else(|| error_at(path, line, Problem::Section))?;
+        let texts = texts.ok_or_else(|| error_at(path, line, ConfigProblem::Section))?;
         layer.set(
             key.get_ref(),
             &texts,
-            Origin::File {
+            OptionOrigin::File {
                 path: path.to_owned(),
                 line,
             },

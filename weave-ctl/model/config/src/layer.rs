@@ -17,7 +17,7 @@ use crate::{Config, NO_PREFIX, VARIABLES, schema};
 /// Place where a value was set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "source", rename_all = "kebab-case")]
-pub enum Origin {
+pub enum OptionOrigin {
     Default,
     /// `weave init`, or the host that issued this host's token.
     Cluster,
@@ -39,7 +39,7 @@ pub enum Origin {
     Saved,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for OptionOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Default => f.write_str("default"),
@@ -58,7 +58,7 @@ impl fmt::Display for Origin {
 
 /// Reason why a configuration is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Problem {
+pub enum ConfigProblem {
     #[error("unknown option {key:?}. {}", .similar.map_or_else(|| "'weave options template' lists all options.".to_owned(), |key| format!("Did you mean '{key}'?")))]
     UnknownKey {
         key: String,
@@ -91,19 +91,19 @@ pub enum Problem {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{origin}: {problem}")]
 pub struct Error {
-    pub origin: Origin,
-    pub problem: Problem,
+    pub origin: OptionOrigin,
+    pub problem: ConfigProblem,
 }
 
 /// Value of an option, as [`Config`] serialises it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct OptionEntry {
     pub value: Value,
     #[serde(flatten)]
-    pub origin: Origin,
+    pub origin: OptionOrigin,
 }
 
-impl Entry {
+impl OptionEntry {
     /// Returns the value as it is written after a flag.
     #[must_use]
     pub fn text(&self) -> String {
@@ -124,7 +124,7 @@ impl Entry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Layer {
-    pub entries: BTreeMap<String, Entry>,
+    pub entries: BTreeMap<String, OptionEntry>,
 }
 
 impl Layer {
@@ -133,7 +133,7 @@ impl Layer {
     pub fn defaults() -> Self {
         let mut layer = Self::default();
         for (key, value) in schema::defaults() {
-            layer.insert(key, value.clone(), Origin::Default);
+            layer.insert(key, value.clone(), OptionOrigin::Default);
         }
         layer
     }
@@ -148,7 +148,7 @@ impl Layer {
             if matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
                 && let Some(value) = values.remove(key)
             {
-                layer.insert(key, value, Origin::CommandLine);
+                layer.insert(key, value, OptionOrigin::CommandLine);
             }
         }
 
@@ -172,7 +172,7 @@ impl Layer {
             layer.set(
                 key,
                 &[text],
-                Origin::Variable {
+                OptionOrigin::Variable {
                     name: name.to_owned(),
                 },
             )?;
@@ -185,7 +185,7 @@ impl Layer {
     ///
     /// # Errors
     /// If the key is unknown, or the value invalid.
-    pub fn set(&mut self, key: &str, texts: &[String], origin: Origin) -> Result<(), Error> {
+    pub fn set(&mut self, key: &str, texts: &[String], origin: OptionOrigin) -> Result<(), Error> {
         match schema::parse(key, texts) {
             Ok(value) => self.insert(key, value, origin),
             Err(problem) => return Err(Error { origin, problem }),
@@ -193,15 +193,16 @@ impl Layer {
         Ok(())
     }
 
-    fn insert(&mut self, key: &str, mut value: Value, origin: Origin) {
+    fn insert(&mut self, key: &str, mut value: Value, origin: OptionOrigin) {
         if key == "ipv6" {
-            // Store `ipv6` as `ipalloc-range6`, so that a later layer overrides an earlier one whichever of the two options each uses.
+            // Store `ipv6` as `ipalloc-range6`, so that a later layer overrides an earlier one
+            // whichever of the two options each uses.
             let prefix = if value == true {
                 DEFAULT_PREFIX
             } else {
                 NO_PREFIX
             };
-            let entry = Entry {
+            let entry = OptionEntry {
                 value: prefix.into(),
                 origin,
             };
@@ -216,13 +217,14 @@ impl Layer {
             && schema::find(key).is_ok_and(schema::is_path)
         {
             let path = match &origin {
-                Origin::File { path, .. } => path.with_file_name(&text),
+                OptionOrigin::File { path, .. } => path.with_file_name(&text),
                 _ => Path::new(text).to_owned(),
             };
             *text = absolute(&path).display().to_string();
         }
 
-        self.entries.insert(key.to_owned(), Entry { value, origin });
+        self.entries
+            .insert(key.to_owned(), OptionEntry { value, origin });
     }
 
     /// Returns the value of an option, if this layer sets it.
@@ -255,7 +257,7 @@ impl Layer {
 
 /// Result of [`resolve`].
 #[derive(Debug, Clone)]
-pub struct Resolved {
+pub struct ResolvedConfig {
     /// The values, with their types.
     pub config: Config,
     /// The same values by key, each with its origin.
@@ -266,12 +268,13 @@ pub struct Resolved {
 ///
 /// # Errors
 /// If a layer was read from a damaged file.
-pub fn resolve(layers: &[&Layer]) -> Result<Resolved, Problem> {
+pub fn resolve(layers: &[&Layer]) -> Result<ResolvedConfig, ConfigProblem> {
     let defaults = Layer::defaults();
-    merge(&[&[&defaults], layers].concat()).map_err(|error| Problem::Damaged(error.to_string()))
+    merge(&[&[&defaults], layers].concat())
+        .map_err(|error| ConfigProblem::Damaged(error.to_string()))
 }
 
-fn merge(layers: &[&Layer]) -> Result<Resolved, config::ConfigError> {
+fn merge(layers: &[&Layer]) -> Result<ResolvedConfig, config::ConfigError> {
     let mut builder = config::Config::builder();
     for (index, layer) in layers.iter().enumerate() {
         builder = builder.add_source(layer.source(index.to_string())?);
@@ -288,7 +291,7 @@ fn merge(layers: &[&Layer]) -> Result<Resolved, config::ConfigError> {
         })
         .collect();
 
-    Ok(Resolved {
+    Ok(ResolvedConfig {
         config: merged.try_deserialize()?,
         effective: Layer { entries },
     })

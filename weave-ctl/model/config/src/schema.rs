@@ -1,4 +1,5 @@
-//! Keys, defaults and parsers of the options, derived from [`Config`]. Values from all sources pass the same parsers.
+//! Keys, defaults and parsers of the options, derived from [`Config`]. Values from all sources pass
+//! the same parsers.
 
 use std::any::TypeId;
 use std::error::Error as _;
@@ -8,7 +9,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, ValueHint};
 use serde_json::{Map, Value};
 
-use crate::{Config, InvalidDuration, Problem};
+use crate::{Config, ConfigProblem, InvalidDuration};
 
 /// Lowest Jaro similarity at which a key is suggested, as in clap.
 const MIN_SIMILARITY: f64 = 0.7;
@@ -55,21 +56,21 @@ pub(crate) fn options() -> impl Iterator<Item = (&'static str, &'static Arg)> {
         .filter_map(|arg| Some((arg.get_long()?, arg)))
 }
 
-pub(crate) fn find(key: &str) -> Result<&'static Arg, Problem> {
+pub(crate) fn find(key: &str) -> Result<&'static Arg, ConfigProblem> {
     if let Some((_, arg)) = options().find(|(known, _)| *known == key) {
         return Ok(arg);
     }
     if let Some((file_key, _)) =
         options().find(|(known, _)| known.strip_suffix("-file") == Some(key))
     {
-        return Err(Problem::Secret { file_key });
+        return Err(ConfigProblem::Secret { file_key });
     }
 
     let best = options()
         .map(|(known, _)| (strsim::jaro(known, key), known))
         .filter(|(score, _)| *score > MIN_SIMILARITY)
         .max_by(|a, b| a.0.total_cmp(&b.0));
-    Err(Problem::UnknownKey {
+    Err(ConfigProblem::UnknownKey {
         key: key.to_owned(),
         similar: best.map(|(_, known)| known),
     })
@@ -79,7 +80,7 @@ pub(crate) fn find(key: &str) -> Result<&'static Arg, Problem> {
 ///
 /// # Errors
 /// If there is no such option.
-pub fn key_of(name: &str) -> Result<&str, Problem> {
+pub fn key_of(name: &str) -> Result<&str, ConfigProblem> {
     let key = name.trim_start_matches('-');
     find(key).map(|_| key)
 }
@@ -118,7 +119,7 @@ pub(crate) fn defaults() -> &'static Map<String, Value> {
 }
 
 /// Parses the value of an option. Several `texts` are the items of a list.
-pub(crate) fn parse(key: &str, texts: &[String]) -> Result<Value, Problem> {
+pub(crate) fn parse(key: &str, texts: &[String]) -> Result<Value, ConfigProblem> {
     let arg = find(key)?;
     let joined = texts.join(",");
     let items = if is_list(arg) {
@@ -130,7 +131,7 @@ pub(crate) fn parse(key: &str, texts: &[String]) -> Result<Value, Problem> {
     let flags = items.iter().map(|text| format!("--{key}={text}"));
     match DEFINITION.clone().try_get_matches_from(flags) {
         Ok(matches) => Ok(values(&matches).remove(key).unwrap_or_default()),
-        Err(error) => Err(Problem::InvalidValue {
+        Err(error) => Err(ConfigProblem::InvalidValue {
             key: key.to_owned(),
             hint: hint(arg, &error),
             value: joined,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_testkit::sample::Sample;
 
 use crate::{
-    Error, FIXED, Interval, Layer, Mtu, Resolved, STICKY, VARIABLES, file, resolve, schema,
+    Error, FIXED, Interval, Layer, Mtu, ResolvedConfig, STICKY, VARIABLES, file, resolve, schema,
 };
 
 fn parse(text: &str) -> Result<Layer, Error> {
@@ -67,7 +67,7 @@ fn a_later_layer_replaces_whole_values() {
         Layer::from_variables(|name| (name == "WEAVE_PORT").then(|| "3".to_owned())).unwrap();
     let layers = [&first, &second, &variables];
 
-    let Resolved { config, effective } = resolve(&layers).unwrap();
+    let ResolvedConfig { config, effective } = resolve(&layers).unwrap();
     assert_eq!((config.port, config.dns_ttl), (3, 2));
     assert_eq!(config.peers, ["c"]);
     assert_eq!(config.ipalloc_range6.unwrap(), "none");

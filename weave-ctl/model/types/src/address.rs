@@ -107,7 +107,8 @@ impl Cidr {
     /// Parses a subnet of at least four addresses (control.md 1.2).
     ///
     /// # Errors
-    /// Fails if the text is not in CIDR notation, the prefix is longer than 30 bits, or host bits are set.
+    /// Fails if the text is not in CIDR notation, the prefix is longer than 30 bits, or host bits
+    /// are set.
     pub fn parse_subnet(text: &str) -> Result<Self, CidrError> {
         let cidr: Self = text.parse()?;
         if cidr.prefix_len > 30 {
@@ -143,8 +144,8 @@ impl Cidr {
         }
     }
 
-    /// Returns all addresses of the network. 255.255.255.255 is always left out, because the end of such a range would
-    /// not fit into 32 bits.
+    /// Returns all addresses of the network. 255.255.255.255 is always left out, because the end of
+    /// such a range would not fit into 32 bits.
     #[must_use]
     pub fn range(self) -> Range {
         let start = self.network().addr;
@@ -152,7 +153,8 @@ impl Cidr {
         Range { start, end }
     }
 
-    /// Returns all addresses of the network except the first and the last, which are never allocated.
+    /// Returns all addresses of the network except the first and the last, which are never
+    /// allocated.
     #[must_use]
     pub fn host_range(self) -> Range {
         let all = self.range();
@@ -227,8 +229,8 @@ pub fn parse(text: &str) -> Result<IpNetwork, CidrError> {
     network(text).ok_or_else(|| CidrError::Syntax(text.to_owned()))
 }
 
-/// Parses `ADDRESS/LENGTH` for IPv4 and IPv6. The parser of `ipnetwork` is not used, because it accepts forms that
-/// Weave Net refuses: no length, a netmask, or a length with a sign.
+/// Parses `ADDRESS/LENGTH` for IPv4 and IPv6. The parser of `ipnetwork` is not used, because it
+/// accepts forms that Weave Net refuses: no length, a netmask, or a length with a sign.
 #[must_use]
 pub fn network(text: &str) -> Option<IpNetwork> {
     let (address, length) = text.split_once('/')?;

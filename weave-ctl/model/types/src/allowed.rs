@@ -1,4 +1,5 @@
-//! The addresses that each host may use in a cluster with host keys, like WireGuard's allowed IPs (wire.md 13.11).
+//! The addresses that each host may use in a cluster with host keys, like WireGuard's allowed IPs
+//! (wire.md 13.11).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,15 +10,17 @@ use crate::name::PeerName;
 /// Allowed addresses of all hosts, including this one. All prefixes are without host bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowedAddresses {
-    /// Owner of each part of the allocation range, and of the IPv6 addresses that the part implies. The prefixes are disjoint,
-    /// and need not cover the range.
+    /// Owner of each part of the allocation range, and of the IPv6 addresses that the part implies.
+    /// The prefixes are disjoint, and need not cover the range.
     pub owners: BTreeMap<IpNetwork, PeerName>,
-    /// Further prefixes that an admin has granted. Several hosts may have the same one, and it may have an owner too. A grant
-    /// that is wider than the allocation range is listed without that range.
+    /// Further prefixes that an admin has granted. Several hosts may have the same one, and it may
+    /// have an owner too. A grant that is wider than the allocation range is listed without that
+    /// range.
     pub grants: BTreeSet<(PeerName, IpNetwork)>,
     /// Broadcast addresses of the subnets that this host uses, or was granted.
     pub broadcasts: BTreeSet<Ipv4Addr>,
-    /// Prefixes of the named networks that are outside a host's scope, or external and not used by it. It gets no floods with a source address in them.
+    /// Prefixes of the named networks that are outside a host's scope, or external and not used by
+    /// it. It gets no floods with a source address in them.
     pub hidden: BTreeSet<(PeerName, IpNetwork)>,
 }
 
@@ -72,8 +75,8 @@ fn prefixes_of(
         .map_while(move |(other, prefix)| (*other == host).then_some(prefix))
 }
 
-/// Returns the fewest prefixes that cover `prefix` without `hole`. A prefix that does not strictly contain the hole is
-/// returned as it is.
+/// Returns the fewest prefixes that cover `prefix` without `hole`. A prefix that does not strictly
+/// contain the hole is returned as it is.
 #[must_use]
 pub fn without(prefix: IpNetwork, hole: IpNetwork) -> Vec<IpNetwork> {
     if prefix.prefix() >= hole.prefix() || !prefix.contains(hole.ip()) {
@@ -86,7 +89,8 @@ pub fn without(prefix: IpNetwork, hole: IpNetwork) -> Vec<IpNetwork> {
         .collect()
 }
 
-/// Returns the prefix of this length that differs from the one containing `address` only in its last bit.
+/// Returns the prefix of this length that differs from the one containing `address` only in its
+/// last bit.
 fn sibling_prefix(address: IpAddr, length: u8) -> Option<IpNetwork> {
     let flipped: IpAddr = match address {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() ^ (1 << (32 - length))).into(),

@@ -1,4 +1,5 @@
-//! Reasons why the traffic to a peer does not take the fast path. The report has their codes, which are stable.
+//! Reasons why the traffic to a peer does not take the fast path. The report has their codes, which
+//! are stable.
 
 use std::net::IpAddr;
 

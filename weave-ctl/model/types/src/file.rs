@@ -23,8 +23,9 @@ pub fn read_json_if_present<T: serde::de::DeserializeOwned>(path: &Path) -> io::
     }
 }
 
-/// Replaces a file, so that readers see either the old or the new content. The content is first written to the same
-/// path with the extension `new`. It is not flushed to disk, and may be lost in a power failure.
+/// Replaces a file, so that readers see either the old or the new content. The content is first
+/// written to the same path with the extension `new`. It is not flushed to disk, and may be lost in
+/// a power failure.
 ///
 /// # Errors
 /// Fails if the file cannot be written; the old file then remains.
@@ -34,8 +35,9 @@ pub fn replace(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
     fs::rename(new, path)
 }
 
-/// Like [`replace`], for a file that only its owner may read and that must survive a power failure. Creates the directory.
-/// A file that has this content already is left alone, so that a full or read-only disk is no error then.
+/// Like [`replace`], for a file that only its owner may read and that must survive a power failure.
+/// Creates the directory. A file that has this content already is left alone, so that a full or
+/// read-only disk is no error then.
 ///
 /// # Errors
 /// Fails if the file cannot be written; the old file then remains.
@@ -51,7 +53,8 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
 
-/// Like [`replace`], for a file that must survive a power failure. It gets the permissions `mode`, whatever the umask.
+/// Like [`replace`], for a file that must survive a power failure. It gets the permissions `mode`,
+/// whatever the umask.
 ///
 /// # Errors
 /// Fails if the file cannot be written; the old file then remains.
@@ -69,7 +72,8 @@ pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()>
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     file.sync_all()?;
 
-    // Close the file before the rename, because a program cannot be run while it is open for writing.
+    // Close the file before the rename, because a program cannot be run while it is open for
+    // writing.
     drop(file);
     fs::rename(new, path)?;
     fs::File::open(directory_of(path))?.sync_all()

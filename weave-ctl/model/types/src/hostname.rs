@@ -8,8 +8,8 @@ const MAX_LABEL: usize = 63;
 /// Maximum length of a name without its final dot, in bytes (RFC 1035, 2.3.4).
 const MAX_NAME: usize = 253;
 
-/// Name as a user has written it: labels of letters, digits, `-` and `_`, with an optional final dot. Docker permits `_`
-/// in the names of containers, although host names lack it (RFC 1123, 2.1).
+/// Name as a user has written it: labels of letters, digits, `-` and `_`, with an optional final
+/// dot. Docker permits `_` in the names of containers, although host names lack it (RFC 1123, 2.1).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hostname(String);
 
@@ -60,8 +60,8 @@ impl fmt::Display for Hostname {
     }
 }
 
-/// Returns the part of a name before `domain`, without the dot between them; `None` if the name is not below the domain.
-/// Final dots and letter case do not matter.
+/// Returns the part of a name before `domain`, without the dot between them; `None` if the name is
+/// not below the domain. Final dots and letter case do not matter.
 #[must_use]
 pub fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     let name = name.trim_end_matches('.');

@@ -1,5 +1,5 @@
-//! IPv6 addresses of containers. Each IPv4 address of the allocation range implies one IPv6 address, so that nobody has
-//! to allocate, gossip or store it (control.md 1.19).
+//! IPv6 addresses of containers. Each IPv4 address of the allocation range implies one IPv6
+//! address, so that nobody has to allocate, gossip or store it (control.md 1.19).
 //!
 //! ```text
 //! range 10.32.0.0/12, prefix fd77:6561:7665::/64
@@ -8,7 +8,8 @@
 //! 10.48.0.5/22        implies fd77:6561:7665::10:5/118
 //! ```
 //!
-//! The last is in the pool that named networks have if the default network fills the range, as after a migration.
+//! The last is in the pool that named networks have if the default network fills the range, as
+//! after a migration.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -94,8 +95,9 @@ impl Ipv6Range {
         self.prefix
     }
 
-    /// Returns the IPv6 address that an IPv4 address implies; `None` outside the [`Self::segments`]. A subnet of the range becomes a
-    /// subnet of the prefix, so that both families separate the same containers.
+    /// Returns the IPv6 address that an IPv4 address implies; `None` outside the
+    /// [`Self::segments`]. A subnet of the range becomes a subnet of the prefix, so that both
+    /// families separate the same containers.
     #[must_use]
     pub fn implied(&self, cidr: Cidr) -> Option<Ipv6Network> {
         let (segment, first) = self.segments().find(|(segment, _)| {
@@ -130,7 +132,8 @@ impl Ipv6Range {
     /// Checks an address that a user wants to give to a container or to the bridge.
     ///
     /// # Errors
-    /// If it is an IPv6 address that an IPv4 address implies, because another container may have it.
+    /// If it is an IPv6 address that an IPv4 address implies, because another container may have
+    /// it.
     pub fn check_given(&self, address: IpNetwork) -> Result<(), ImpliedAddress> {
         let IpNetwork::V6(address) = address else {
             return Ok(());
@@ -159,8 +162,8 @@ impl Ipv6Range {
         all
     }
 
-    /// Returns the IPv4 subnets whose addresses imply IPv6 addresses, each with the first of those: the allocation range, and the
-    /// external [`pool`] if the prefix has room for it.
+    /// Returns the IPv4 subnets whose addresses imply IPv6 addresses, each with the first of those:
+    /// the allocation range, and the external [`pool`] if the prefix has room for it.
     pub fn segments(&self) -> impl Iterator<Item = (Cidr, Ipv6Addr)> + use<> {
         let first = self.prefix.ip();
         let external = pool(self.range, self.range, true).and_then(|pool| {

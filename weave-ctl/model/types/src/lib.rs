@@ -1,4 +1,5 @@
-//! Types shared by all crates of weave: peer names, addresses, subnets, and formatting of sizes and times.
+//! Types shared by all crates of weave: peer names, addresses, subnets, and formatting of sizes and
+//! times.
 #![deny(unsafe_code)]
 
 pub mod address;
@@ -56,7 +57,8 @@ pub fn boolean(text: &str) -> Option<bool> {
 /// Time since an arbitrary start, supplied by the caller of a state machine.
 pub type Now = std::time::Duration;
 
-/// Returns the next multiple of `interval` after `now`. Timers that use it are due together, and wake the daemon once.
+/// Returns the next multiple of `interval` after `now`. Timers that use it are due together, and
+/// wake the daemon once.
 #[must_use]
 pub fn next_multiple(now: Now, interval: std::time::Duration) -> Now {
     let step = interval.as_nanos().max(1);

@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Returns the MAC address with the bits of a locally administered unicast address (RFC 9542 section 2.1.1).
+/// Returns the MAC address with the bits of a locally administered unicast address (RFC 9542
+/// section 2.1.1).
 #[must_use]
 pub fn local_unicast(mut mac: [u8; 6]) -> [u8; 6] {
     mac[0] = mac[0] & 0xfe | 0x02;
@@ -25,8 +26,8 @@ impl PeerName {
     /// Lowest peer name.
     pub const MIN: Self = Self(1);
 
-    /// Creates a name from its number in gob, the encoding of messages between peers; `None` if zero or wider than 48
-    /// bits.
+    /// Creates a name from its number in gob, the encoding of messages between peers; `None` if
+    /// zero or wider than 48 bits.
     #[must_use]
     pub fn from_u64(number: u64) -> Option<Self> {
         (number != 0 && number >> 48 == 0).then_some(Self(number))
@@ -47,7 +48,8 @@ impl PeerName {
         Self::from_u64(u64::from_be_bytes(wide))
     }
 
-    /// Returns the name as six bytes, big-endian. These are also the MAC address of the peer's bridge.
+    /// Returns the name as six bytes, big-endian. These are also the MAC address of the peer's
+    /// bridge.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 6] {
         let [_, _, rest @ ..] = self.0.to_be_bytes();
@@ -84,7 +86,8 @@ impl<'de> Deserialize<'de> for PeerName {
 impl FromStr for PeerName {
     type Err = InvalidPeerName;
 
-    /// Parses six groups of one or two hex digits. One `::` can replace two to five groups of zeros.
+    /// Parses six groups of one or two hex digits. One `::` can replace two to five groups of
+    /// zeros.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         parse(text).ok_or_else(|| InvalidPeerName(text.to_owned()))
     }
@@ -129,9 +132,10 @@ pub struct ShortId(u16);
 impl ShortId {
     /// Number of possible IDs.
     pub const COUNT: usize = 1 << 12;
-    /// IDs that weave takes while one of them is free. With the offloads of ESP, some kernels (Linux 6.12.114 to 6.12.120)
-    /// read the first four bits of the VNI as the length of a TCP header, and drop GSO packets if that is below 5. Those
-    /// are the first bits of the destination's ID (docs/reference/encryption.md).
+    /// IDs that weave takes while one of them is free. With the offloads of ESP, some kernels
+    /// (Linux 6.12.114 to 6.12.120) read the first four bits of the VNI as the length of a TCP
+    /// header, and drop GSO packets if that is below 5. Those are the first bits of the
+    /// destination's ID (docs/reference/encryption.md).
     pub const PREFERRED: std::ops::Range<u16> = 0x500..Self::COUNT as u16;
 
     /// Creates an ID; `None` above 4095 (wire.md 12.12: such an ID is treated as absent).

@@ -1,10 +1,10 @@
 //! Named networks: groups of containers, on any hosts, that reach only each other (control.md 11).
 //!
-//! Each named network has a subnet, and an interface is on the networks whose subnets contain its addresses. All other
-//! addresses are on the *default network*, `weave`.
+//! Each named network has a subnet, and an interface is on the networks whose subnets contain its
+//! addresses. All other addresses are on the *default network*, `weave`.
 //!
-//! With host keys, a subnet can be *external*: outside the allocation range. Its addresses may mean something else to the
-//! hosts that don't use the network, so it is in force only on those that do.
+//! With host keys, a subnet can be *external*: outside the allocation range. Its addresses may mean
+//! something else to the hosts that don't use the network, so it is in force only on those that do.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -41,14 +41,15 @@ const EXTERNAL_POOL: Cidr = Cidr {
     addr: Ipv4Addr::new(10, 48, 0, 0).to_bits(),
     prefix_len: 13,
 };
-/// Pool for a range outside 10.0.0.0/8, which suggests that the site uses that block. No site routes this one (RFC 2544).
+/// Pool for a range outside 10.0.0.0/8, which suggests that the site uses that block. No site
+/// routes this one (RFC 2544).
 const FALLBACK_POOL: Cidr = Cidr {
     addr: Ipv4Addr::new(198, 18, 0, 0).to_bits(),
     prefix_len: 15,
 };
 
-/// Returns the *pool*, from which networks get their subnets unless the user gives one: the [`free_half`], or else an external
-/// one. `None` if that would take host keys.
+/// Returns the *pool*, from which networks get their subnets unless the user gives one: the
+/// [`free_half`], or else an external one. `None` if that would take host keys.
 #[must_use]
 pub fn pool(range: Cidr, default_subnet: Cidr, has_host_keys: bool) -> Option<Cidr> {
     let inside = free_half(range, default_subnet);
@@ -157,15 +158,18 @@ pub struct Network {
     pub subnet: Cidr,
     /// Whether the network has no exit: its containers reach nothing outside the subnet through it.
     pub internal: bool,
-    /// Address at which each host's Docker is the router of its own containers. It is never allocated.
+    /// Address at which each host's Docker is the router of its own containers. It is never
+    /// allocated.
     ///
-    /// A network that began as one of Weave Net's has none, because a container may have any of its addresses.
+    /// A network that began as one of Weave Net's has none, because a container may have any of its
+    /// addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<Address>,
 }
 
 impl Network {
-    /// Returns the gateway with the subnet's prefix length. One outside the subnet, which only a forged record has, is ignored.
+    /// Returns the gateway with the subnet's prefix length. One outside the subnet, which only a
+    /// forged record has, is ignored.
     #[must_use]
     pub fn gateway_address(&self) -> Option<Cidr> {
         let addr = self
@@ -203,8 +207,8 @@ impl GatewayChoice {
     }
 }
 
-/// Network that a client wants to use. A property that is `None` is taken from the existing network; a new one gets a
-/// free subnet, and is not internal.
+/// Network that a client wants to use. A property that is `None` is taken from the existing
+/// network; a new one gets a free subnet, and is not internal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkSpec {
     pub name: NetworkName,
@@ -227,51 +231,56 @@ impl From<NetworkName> for NetworkSpec {
 /// Reason why a host keeps a network. A network exists while any host has a holder of it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Holder {
+pub enum NetworkHolder {
     /// `weave network create`, until `weave network rm`.
     User,
-    /// A network of the host's Docker engine, with a key of up to 160 bytes by which the plugin knows it.
+    /// A network of the host's Docker engine, with a key of up to 160 bytes by which the plugin
+    /// knows it.
     Docker(String),
-    /// Addresses that are allocated on the host. The daemon adds and removes this holder by itself. A client names it to
-    /// keep a new network for a minute, until it has allocated the first address.
+    /// Addresses that are allocated on the host. The daemon adds and removes this holder by itself.
+    /// A client names it to keep a new network for a minute, until it has allocated the first
+    /// address.
     Addresses,
 }
 
-/// Whether a network agrees with the others. Only hosts that could not reach each other create networks that disagree.
+/// Whether a network agrees with the others. Only hosts that could not reach each other create
+/// networks that disagree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum NetworkStanding {
     Active,
-    /// An older network has the same name. The containers still reach each other, but not those of the older network.
+    /// An older network has the same name. The containers still reach each other, but not those of
+    /// the older network.
     Superseded,
-    /// The subnet overlaps that of an older network. The containers are cut off, so that the two do not mix.
+    /// The subnet overlaps that of an older network. The containers are cut off, so that the two do
+    /// not mix.
     Blocked,
 }
 
 /// Host that uses a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct User {
+pub struct NetworkUser {
     pub peer: PeerName,
     pub nickname: String,
-    pub holders: BTreeSet<Holder>,
+    pub holders: BTreeSet<NetworkHolder>,
 }
 
 /// Network with what the cluster knows about it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct NetworkEntry {
     pub network: Network,
-    pub state: State,
+    pub state: NetworkStanding,
     /// Time of creation by the creator's clock, in Unix seconds.
     pub created: i64,
     /// Hosts that use the network, including this one and those that are unreachable.
-    pub users: Vec<User>,
+    pub users: Vec<NetworkUser>,
     /// Holders on this host.
-    pub local: BTreeSet<Holder>,
+    pub local: BTreeSet<NetworkHolder>,
 }
 
-impl Entry {
+impl NetworkEntry {
     /// Returns whether the network is blocked, and this host uses it.
     fn is_blocked_here(&self) -> bool {
-        self.state == State::Blocked && !self.local.is_empty()
+        self.state == NetworkStanding::Blocked && !self.local.is_empty()
     }
 }
 
@@ -282,7 +291,7 @@ pub struct Networks {
     /// Allocation range, if networks can be external.
     range: Option<Cidr>,
     ipv6: Option<Ipv6Range>,
-    entries: Vec<Entry>,
+    entries: Vec<NetworkEntry>,
     /// Subnets of [`Self::disjoint`] in ascending order, each with its position in `entries`.
     subnets: Vec<(Cidr, usize)>,
 }
@@ -290,7 +299,11 @@ pub struct Networks {
 impl Networks {
     /// Creates the table. `ipv6` is the range of the IPv6 addresses that allocated addresses imply.
     #[must_use]
-    pub fn new(pool: Option<Cidr>, ipv6: Option<Ipv6Range>, mut entries: Vec<Entry>) -> Self {
+    pub fn new(
+        pool: Option<Cidr>,
+        ipv6: Option<Ipv6Range>,
+        mut entries: Vec<NetworkEntry>,
+    ) -> Self {
         entries.sort_by(|a, b| a.network.cmp(&b.network));
 
         let blocked: Vec<_> = entries
@@ -303,7 +316,7 @@ impl Networks {
             let is_hidden = blocked
                 .iter()
                 .any(|own| own.network.subnet.range().overlaps(subnet.range()));
-            if entry.is_blocked_here() || (entry.state != State::Blocked && !is_hidden) {
+            if entry.is_blocked_here() || (entry.state != NetworkStanding::Blocked && !is_hidden) {
                 subnets.push((subnet, position));
             }
         }
@@ -325,7 +338,8 @@ impl Networks {
         self
     }
 
-    /// Returns whether a subnet is outside the allocation range, in a cluster where networks can be.
+    /// Returns whether a subnet is outside the allocation range, in a cluster where networks can
+    /// be.
     #[must_use]
     pub fn is_external(&self, subnet: Cidr) -> bool {
         self.range.is_some_and(|range| !range.overlaps(subnet))
@@ -337,7 +351,8 @@ impl Networks {
         self.pool.is_some_and(|pool| pool.includes(subnet))
     }
 
-    /// Returns whether a subnet is *custom*: external and outside the pool, so that only a user can have chosen it.
+    /// Returns whether a subnet is *custom*: external and outside the pool, so that only a user can
+    /// have chosen it.
     #[must_use]
     pub fn is_custom(&self, subnet: Cidr) -> bool {
         self.is_external(subnet) && !self.is_in_pool(subnet)
@@ -369,35 +384,36 @@ impl Networks {
 
     /// Returns all networks, sorted by name.
     #[must_use]
-    pub fn all(&self) -> &[Entry] {
+    pub fn all(&self) -> &[NetworkEntry] {
         &self.entries
     }
 
     /// Returns the networks to which addresses belong on this host, ascending.
-    pub fn in_force(&self) -> impl Iterator<Item = &Entry> {
+    pub fn in_force(&self) -> impl Iterator<Item = &NetworkEntry> {
         self.disjoint().filter(|entry| self.applies(entry))
     }
 
     /// Returns the external networks that this host uses, ascending.
-    pub fn external(&self) -> impl Iterator<Item = &Entry> {
+    pub fn external(&self) -> impl Iterator<Item = &NetworkEntry> {
         self.in_force()
             .filter(|entry| self.is_external(entry.network.subnet))
     }
 
     /// Returns the external networks that only other hosts use, ascending.
-    pub fn unjoined(&self) -> impl Iterator<Item = &Entry> {
+    pub fn unjoined(&self) -> impl Iterator<Item = &NetworkEntry> {
         self.disjoint().filter(|entry| !self.applies(entry))
     }
 
     /// Returns whether this host has to keep a network apart from all other addresses.
     #[must_use]
-    pub fn applies(&self, entry: &Entry) -> bool {
+    pub fn applies(&self, entry: &NetworkEntry) -> bool {
         !entry.local.is_empty() || !self.is_external(entry.network.subnet)
     }
 
-    /// Returns the networks of the cluster, ascending, without those that overlap: a [`State::Blocked`] network is among them
-    /// only if this host uses it, and then takes the place of those that it overlaps.
-    pub fn disjoint(&self) -> impl Iterator<Item = &Entry> {
+    /// Returns the networks of the cluster, ascending, without those that overlap: a
+    /// [`NetworkStanding::Blocked`] network is among them only if this host uses it, and then takes
+    /// the place of those that it overlaps.
+    pub fn disjoint(&self) -> impl Iterator<Item = &NetworkEntry> {
         self.subnets
             .iter()
             .filter_map(|(_, position)| self.entries.get(*position))
@@ -405,15 +421,16 @@ impl Networks {
 
     /// Returns the active network with this name.
     #[must_use]
-    pub fn named(&self, name: &str) -> Option<&Entry> {
-        self.entries
-            .iter()
-            .find(|entry| entry.state == State::Active && entry.network.name.as_str() == name)
+    pub fn named(&self, name: &str) -> Option<&NetworkEntry> {
+        self.entries.iter().find(|entry| {
+            entry.state == NetworkStanding::Active && entry.network.name.as_str() == name
+        })
     }
 
-    /// Returns the network of an IPv4 address, or of an IPv6 address that one implies; `None` for the default network.
+    /// Returns the network of an IPv4 address, or of an IPv6 address that one implies; `None` for
+    /// the default network.
     #[must_use]
-    pub fn at(&self, ip: IpAddr) -> Option<&Entry> {
+    pub fn at(&self, ip: IpAddr) -> Option<&NetworkEntry> {
         let addr = self.to_ipv4(ip)?;
         let after = self
             .subnets
@@ -449,8 +466,13 @@ impl Networks {
 mod tests {
     use super::*;
 
-    fn entry(name: &str, subnet: &str, state: State, local: &[Holder]) -> Entry {
-        Entry {
+    fn entry(
+        name: &str,
+        subnet: &str,
+        state: NetworkStanding,
+        local: &[NetworkHolder],
+    ) -> NetworkEntry {
+        NetworkEntry {
             network: Network {
                 name: name.parse().unwrap(),
                 subnet: subnet.parse().unwrap(),
@@ -490,9 +512,9 @@ mod tests {
 
     #[test]
     fn a_blocked_network_is_in_force_only_on_its_own_hosts() {
-        for (local, expected) in [(&[][..], "old"), (&[Holder::Addresses][..], "new")] {
-            let old = entry("old", "10.40.0.0/22", State::Active, &[]);
-            let new = entry("new", "10.40.1.0/24", State::Blocked, local);
+        for (local, expected) in [(&[][..], "old"), (&[NetworkHolder::Addresses][..], "new")] {
+            let old = entry("old", "10.40.0.0/22", NetworkStanding::Active, &[]);
+            let new = entry("new", "10.40.1.0/24", NetworkStanding::Blocked, local);
             let networks = Networks::new(None, None, vec![old, new]);
             let name_at = |ip: &str| Some(networks.at(ip.parse().unwrap())?.network.name.as_str());
             assert_eq!(name_at("10.40.1.7"), Some(expected));

@@ -14,7 +14,8 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Returns the directory in which the CNI plugin saves requests while the daemon is not running.
+    /// Returns the directory in which the CNI plugin saves requests while the daemon is not
+    /// running.
     #[must_use]
     pub fn saved_requests(&self) -> PathBuf {
         self.data_dir.join("cni")

@@ -1,15 +1,17 @@
-//! Socket addresses of peers. A link-local IPv6 address is complete only with its zone, the index of an interface
-//! (RFC 4007), which `SocketAddr::new` would lose.
+//! Socket addresses of peers. A link-local IPv6 address is complete only with its zone, the index
+//! of an interface (RFC 4007), which `SocketAddr::new` would lose.
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 
-/// Returns whether an address is a link-local IPv6 address (fe80::/10), which is valid on one network segment only.
+/// Returns whether an address is a link-local IPv6 address (fe80::/10), which is valid on one
+/// network segment only.
 #[must_use]
 pub fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Returns whether an address is reserved for private networks (RFC 1918, RFC 4193) or carrier-grade NAT (RFC 6598).
+/// Returns whether an address is reserved for private networks (RFC 1918, RFC 4193) or
+/// carrier-grade NAT (RFC 6598).
 #[must_use]
 pub fn is_private(address: IpAddr) -> bool {
     match address {

@@ -64,9 +64,10 @@ pub fn set_freebind(socket: &impl AsRawFd) -> io::Result<()> {
     set(socket, libc::IPPROTO_IP, libc::IP_FREEBIND, 1)
 }
 
-/// Forbids the fragmentation of a UDP socket's packets if `df` ("don't fragment") is true, and permits it otherwise.
-/// With `df`, only the interface limits their length, and not what the kernel has learnt from ICMP errors, which anyone
-/// can forge. `local` is an address of the socket's family.
+/// Forbids the fragmentation of a UDP socket's packets if `df` ("don't fragment") is true, and
+/// permits it otherwise. With `df`, only the interface limits their length, and not what the kernel
+/// has learnt from ICMP errors, which anyone can forge. `local` is an address of the socket's
+/// family.
 ///
 /// # Errors
 /// Returns the error of `setsockopt`.

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// Label that has the value of `--allow-source`.
 pub const LABEL: &str = "weave.allow-source";
-/// Maximum length of the networks as text, in bytes: they must fit into the alias of the container's port.
+/// Maximum length of the networks as text, in bytes: they must fit into the alias of the
+/// container's port.
 const MAX_TEXT: usize = 180;
 
 /// Additional source addresses. The text is `none`, `any`, or networks with commas between them.
@@ -131,10 +132,12 @@ impl Sources {
         }
     }
 
-    /// Returns the ranges that remain of the networks without the addresses `given`. With an IPv4 network, they include
-    /// 0.0.0.0, from which a DHCP client asks for its address (RFC 2131, 4.1).
+    /// Returns the ranges that remain of the networks without the addresses `given`. With an IPv4
+    /// network, they include 0.0.0.0, from which a DHCP client asks for its address (RFC 2131,
+    /// 4.1).
     ///
-    /// Ranges that are a whole network come first, then the larger ones, as only so many can be enforced.
+    /// Ranges that are a whole network come first, then the larger ones, as only so many can be
+    /// enforced.
     #[must_use]
     pub fn ranges(&self, given: &BTreeSet<IpAddr>) -> Vec<RangeInclusive<IpAddr>> {
         let unspecified = IpNetwork::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));

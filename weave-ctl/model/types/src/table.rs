@@ -3,8 +3,8 @@
 /// Number of spaces between columns.
 const GAP: usize = 2;
 
-/// Formats rows as left-aligned columns below their headings. Control characters are dropped, because cells may come
-/// from other hosts.
+/// Formats rows as left-aligned columns below their headings. Control characters are dropped,
+/// because cells may come from other hosts.
 pub fn render<const N: usize>(
     headings: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
@@ -12,10 +12,11 @@ pub fn render<const N: usize>(
     layout(usize::MAX, headings, rows).concat()
 }
 
-/// As [`render`], for a screen of `limit` columns. Returns the text of the headings, then that of each row.
+/// As [`render`], for a screen of `limit` columns. Returns the text of the headings, then that of
+/// each row.
 ///
-/// No cell is cut, so names can be copied. If the table is too wide, its widest columns shrink, and a row continues on the
-/// next line after a cell that overflows, as in `df`.
+/// No cell is cut, so names can be copied. If the table is too wide, its widest columns shrink, and
+/// a row continues on the next line after a cell that overflows, as in `df`.
 pub fn layout<const N: usize>(
     limit: usize,
     headings: [&str; N],

@@ -1,4 +1,5 @@
-//! Listening Unix sockets, made so that no client can connect before the file has its owner and mode.
+//! Listening Unix sockets, made so that no client can connect before the file has its owner and
+//! mode.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -13,18 +14,19 @@ const BACKLOG: i32 = 1024;
 
 /// Owner and mode of a socket file. `None` keeps the user or group of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Access {
+pub struct SocketAccess {
     pub user: Option<u32>,
     pub group: Option<u32>,
     /// Permission bits, e.g. `0o660`.
     pub mode: u32,
 }
 
-/// Listens at a path, after removing the socket that an earlier process left there. The listener is non-blocking.
+/// Listens at a path, after removing the socket that an earlier process left there. The listener is
+/// non-blocking.
 ///
 /// # Errors
 /// `AlreadyExists` if there is a file that is not a socket; otherwise the kernel's error.
-pub fn listen(path: &Path, access: Access) -> io::Result<UnixListener> {
+pub fn listen(path: &Path, access: SocketAccess) -> io::Result<UnixListener> {
     remove_stale(path)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&SockAddr::unix(path)?)?;

@@ -1,7 +1,8 @@
-//! Rules for values that are well-formed, but cannot work: one for each kind of value (control.md 1.2).
+//! Rules for values that are well-formed, but cannot work: one for each kind of value (control.md
+//! 1.2).
 //!
-//! They apply where a user asks for something new. Parsers do not apply them, so that a value which was saved earlier can
-//! still be read, and removed.
+//! They apply where a user asks for something new. Parsers do not apply them, so that a value which
+//! was saved earlier can still be read, and removed.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -22,20 +23,21 @@ const RESERVED: [(&str, &str); 7] = [
 /// Value that cannot work, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0} cannot be used: {1}")]
-pub struct Unusable(String, String);
+pub struct UnusableValue(String, String);
 
 /// Result of a rule.
-pub type Checked = Result<(), Unusable>;
+pub type Checked = Result<(), UnusableValue>;
 
 fn refuse_if(is_wrong: bool, value: impl Display, why: impl Display) -> Checked {
     if is_wrong {
-        Err(Unusable(value.to_string(), why.to_string()))
+        Err(UnusableValue(value.to_string(), why.to_string()))
     } else {
         Ok(())
     }
 }
 
-/// Checks a subnet of containers. It is on their link, so none of its addresses may have another meaning.
+/// Checks a subnet of containers. It is on their link, so none of its addresses may have another
+/// meaning.
 ///
 /// # Errors
 /// If it includes unspecified, loopback, multicast or IPv4-mapped addresses.
@@ -70,7 +72,8 @@ pub fn interface_address(given: IpNetwork) -> Checked {
     // Subnets of one or two addresses reserve none (RFC 3021, RFC 6164).
     let reserves = given.prefix() < if given.is_ipv4() { 31 } else { 127 };
 
-    // The first address of an IPv4 subnet is an ordinary one. In IPv6, all routers answer at it (RFC 4291).
+    // The first address of an IPv4 subnet is an ordinary one. In IPv6, all routers answer at it
+    // (RFC 4291).
     let why = "it is the address of the subnet itself; give an address in it, or net:SUBNET for any of them";
     refuse_if(
         reserves && given.is_ipv6() && given.ip() == given.network(),
@@ -83,7 +86,8 @@ pub fn interface_address(given: IpNetwork) -> Checked {
     refuse_if(reserves && is_broadcast, given, why)
 }
 
-/// Checks an address for a name in WeaveDNS. A name may stand for a multicast group, or for a loopback address.
+/// Checks an address for a name in WeaveDNS. A name may stand for a multicast group, or for a
+/// loopback address.
 ///
 /// # Errors
 /// If it is unspecified, or 255.255.255.255.
@@ -107,7 +111,8 @@ pub fn server(ip: IpAddr) -> Checked {
     refuse_if(ip.to_canonical().is_multicast(), ip, why)
 }
 
-/// Checks an address of hosts where the unspecified one stands for all: to listen at, or the first of their subnet.
+/// Checks an address of hosts where the unspecified one stands for all: to listen at, or the first
+/// of their subnet.
 ///
 /// # Errors
 /// If it is a multicast address, or 255.255.255.255.
@@ -154,8 +159,8 @@ pub fn interval(time: std::time::Duration) -> Checked {
     refuse_if(time.is_zero(), "0s", "give a time above zero, such as 1h")
 }
 
-/// Returns a warning if a subnet differs from the default subnet, as if to isolate containers, but shares addresses
-/// with it. Containers that ask for no subnet may then get an address in it.
+/// Returns a warning if a subnet differs from the default subnet, as if to isolate containers, but
+/// shares addresses with it. Containers that ask for no subnet may then get an address in it.
 #[must_use]
 pub fn not_isolated(subnet: Cidr, default: Cidr) -> Option<String> {
     let subnet = subnet.network();
@@ -171,7 +176,8 @@ pub fn not_isolated(subnet: Cidr, default: Cidr) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Checks a rule against values that pass, and values with a word of their reason. Both are separated by spaces.
+    /// Checks a rule against values that pass, and values with a word of their reason. Both are
+    /// separated by spaces.
     fn check(rule: impl Fn(&str) -> Checked, good: &str, bad: &[(&str, &str)]) {
         for text in good.split(' ') {
             assert_eq!(rule(text), Ok(()), "{text}");

@@ -1,16 +1,17 @@
 //! Check of the clocks of all hosts.
 
-use super::{Code, Finding, View, list};
+use super::{CheckInput, Finding, FindingCode, list};
 
 /// Difference that causes a warning, in seconds.
 const WARNING_SKEW: u64 = 60;
-/// Difference beyond which Weave Net peers with WeaveDNS close connections (control.md 2.2), in seconds.
+/// Difference beyond which Weave Net peers with WeaveDNS close connections (control.md 2.2), in
+/// seconds.
 const MAX_SKEW: u64 = 900;
 const WHY: &str = "Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s";
 const WHY_WITH_HOST_KEYS: &str =
     "weave works all the same, but the hosts' logs and times of expiry don't agree";
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let Some(ipam) = &view.report.ipam else {
         return found;
@@ -22,8 +23,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     all.push(0);
     all.sort_unstable();
 
-    // Clocks are compared with their median. Of two middle values, the one closer to this host's clock is used, so in a
-    // cluster of two the other host is reported.
+    // Clocks are compared with their median. Of two middle values, the one closer to this host's
+    // clock is used, so in a cluster of two the other host is reported.
     let low = all.get((all.len() - 1) / 2).copied().unwrap_or_default();
     let high = all.get(all.len() / 2).copied().unwrap_or_default();
     let median = std::cmp::min_by_key(low, high, |offset| offset.unsigned_abs());
@@ -63,11 +64,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         .as_ref()
         .is_some_and(|cluster| cluster.locked)
     {
-        Finding::warning(Code::ClockSkew, what).why(WHY_WITH_HOST_KEYS)
+        Finding::warning(FindingCode::ClockSkew, what).why(WHY_WITH_HOST_KEYS)
     } else if worst > MAX_SKEW {
-        Finding::problem(Code::ClockSkew, what).why(WHY)
+        Finding::problem(FindingCode::ClockSkew, what).why(WHY)
     } else {
-        Finding::warning(Code::ClockSkew, what).why(WHY)
+        Finding::warning(FindingCode::ClockSkew, what).why(WHY)
     };
 
     let step = "timedatectl set-ntp true (or chronyc makestep), on the hosts named above";

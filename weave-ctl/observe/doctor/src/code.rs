@@ -1,4 +1,5 @@
-//! Codes of findings, and which of them explain which others. docs/reference/repair.md describes each one.
+//! Codes of findings, and which of them explain which others. docs/reference/repair.md describes
+//! each one.
 
 use serde::Serialize;
 
@@ -19,7 +20,7 @@ use serde::Serialize;
 )]
 #[serde(into = "&str")]
 #[strum(serialize_all = "kebab-case")]
-pub enum Code {
+pub enum FindingCode {
     AddressLost,
     AddressRefused,
     AllOwnersUnreachable,
@@ -142,8 +143,9 @@ pub enum Code {
     Voting,
 }
 
-impl Code {
-    /// Returns the findings on the same host from which this one follows. The relation has no cycles.
+impl FindingCode {
+    /// Returns the findings on the same host from which this one follows. The relation has no
+    /// cycles.
     #[must_use]
     pub fn causes(self) -> &'static [Self] {
         match self {
@@ -165,7 +167,8 @@ impl Code {
             Self::NoQuorum | Self::AllOwnersUnreachable => {
                 &[Self::PasswordDiffers, Self::IncompatibleVersion]
             }
-            // Every host notices a missing owner, but only some dial it, so the finding about the owner is reported as the cause.
+            // Every host notices a missing owner, but only some dial it, so the finding about the
+            // owner is reported as the cause.
             Self::TargetUnreachable | Self::PeerNotAnswering => {
                 &[Self::OwnerUnreachable, Self::AllOwnersUnreachable]
             }
@@ -187,13 +190,15 @@ impl Code {
         }
     }
 
-    /// Returns whether the finding is about the whole cluster, although each host words it from its own side.
+    /// Returns whether the finding is about the whole cluster, although each host words it from its
+    /// own side.
     #[must_use]
     pub fn is_cluster_wide(self) -> bool {
         matches!(self, Self::MtuDiffers | Self::VersionMix)
     }
 
-    /// Returns whether the finding is about a pair of hosts, each of which reports it about the other.
+    /// Returns whether the finding is about a pair of hosts, each of which reports it about the
+    /// other.
     #[must_use]
     pub fn is_mutual(self) -> bool {
         matches!(

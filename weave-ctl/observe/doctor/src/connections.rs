@@ -1,18 +1,19 @@
-//! Checks of connections that fail, and of unreachable targets: peers given to `weave launch` or `weave connect`.
+//! Checks of connections that fail, and of unreachable targets: peers given to `weave launch` or
+//! `weave connect`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use weave_api_types::{Attempt, Connection, State};
+use weave_api_types::{Connection, ConnectionAttempt, State};
 use weave_types::connection::ErrorKind;
 
 use super::ring::CHECK_THIS_HOST;
-use super::{Code, Finding, Fix, Severity, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, Fix, Severity, list, seconds};
 
 /// Time in seconds after which a connection without a working overlay is reported.
 const MAX_PENDING: u64 = 2;
 
-impl View<'_> {
+impl CheckInput<'_> {
     /// Target that resolves to `address`, as it was given; `None` for a peer that was discovered.
     pub(super) fn target(&self, address: &str) -> Option<String> {
         let dialled: SocketAddr = address.parse().ok()?;
@@ -29,7 +30,8 @@ impl View<'_> {
             .cloned()
     }
 
-    /// Returns whether one address of a target, given as `HOST` or `HOST:PORT`, resolves to `dialled`.
+    /// Returns whether one address of a target, given as `HOST` or `HOST:PORT`, resolves to
+    /// `dialled`.
     fn resolves_to(&self, target: &str, dialled: SocketAddr) -> bool {
         if let Ok(address) = target.parse::<SocketAddr>() {
             return address == dialled;
@@ -46,7 +48,7 @@ impl View<'_> {
     }
 }
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let router = &view.report.router;
     let mut found = Vec::new();
 
@@ -76,7 +78,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let name = view.names.display(&peer.name);
         found.push(
             Finding::problem(
-                Code::PathBroken,
+                FindingCode::PathBroken,
                 format!("no overlay works between this host and {name}: {why}"),
             )
             .about([&peer.name])
@@ -87,7 +89,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 
     if let Some(change) = &router.password_change {
         let finding = Finding::warning(
-            Code::PasswordChange,
+            FindingCode::PasswordChange,
             "the password of the cluster is being changed",
         )
         .why("the previous password remains valid until the change is finished on every host");
@@ -97,7 +99,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for (target, why) in &router.unresolved {
         let Some(why) = why else { continue };
         found.push(
-            Finding::warning(Code::TargetUnresolved, why.clone())
+            Finding::warning(FindingCode::TargetUnresolved, why.clone())
                 .why("this host cannot connect to a peer that was given by name; it looks the name up again from time to time")
                 .run("add the name to DNS or /etc/hosts, or give an IPv4 address: weave connect ADDR")
                 .run(format!(
@@ -121,7 +123,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 
     if !router.has_connection() && !lost.is_empty() {
         let what = format!("no peer answers at its last address: {}", list(&lost));
-        let lost = Finding::problem(Code::PeersLost, what)
+        let lost = Finding::problem(FindingCode::PeersLost, what)
             .why("this host has lost all its peers, and keeps trying to reach them");
         found.push(if unreached.is_empty() {
             lost.run(CHECK_THIS_HOST)
@@ -144,7 +146,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             list(&lost)
         );
         found.push(
-            Finding::note(Code::PeerNotAnswering, what)
+            Finding::note(FindingCode::PeerNotAnswering, what)
                 .about(lost_peers)
                 .run(format!(
                     "if one will not return: {}",
@@ -174,7 +176,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let given: Vec<String> = given.into_iter().collect();
 
         found.push(
-            Finding::new(severity, Code::TargetUnreachable, format!("{shown}: {error}"))
+            Finding::new(severity, FindingCode::TargetUnreachable, format!("{shown}: {error}"))
                 .about(subjects)
                 .why("this host cannot connect to a peer that was given at its start or to 'weave connect'")
                 .run("start weave on that host, or allow TCP connections to it in the firewalls")
@@ -186,7 +188,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 /// Finding about a connection on which no overlay works.
-fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> {
+fn without_overlay(view: &CheckInput<'_>, connection: &Connection) -> Option<Finding> {
     if connection.state != State::Pending {
         return None;
     }
@@ -200,7 +202,7 @@ fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> 
 
     let finding = match &remote.failure {
         Some(why) => Finding::problem(
-            Code::PathBroken,
+            FindingCode::PathBroken,
             format!("no overlay works between {ends}: {why}"),
         )
         .why("container traffic does not get through, unless only the peer's daemon hangs"),
@@ -211,7 +213,7 @@ fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> 
                 .as_deref()
                 .unwrap_or("no heartbeat has been answered");
             let what = format!("no overlay has worked between {ends} for {time}: {reason}");
-            Finding::problem(Code::ConnectionPending, what)
+            Finding::problem(FindingCode::ConnectionPending, what)
                 .why("the hosts are connected over TCP, but container traffic does not get through")
         }
         None => return None,
@@ -245,8 +247,9 @@ pub(super) fn allow_udp<'a>(
     format!("allow UDP {pairs} in the firewalls between the hosts, in both directions")
 }
 
-/// Returns whether the peer has answered, and one end has refused the connection for a known reason.
-fn is_refusal(attempt: &Attempt) -> bool {
+/// Returns whether the peer has answered, and one end has refused the connection for a known
+/// reason.
+fn is_refusal(attempt: &ConnectionAttempt) -> bool {
     !matches!(
         attempt.code,
         ErrorKind::Refused | ErrorKind::Unreachable | ErrorKind::Other
@@ -254,11 +257,15 @@ fn is_refusal(attempt: &Attempt) -> bool {
 }
 
 /// Returns the finding about a refusal, unless that is harmless or another check reports it.
-fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Option<Finding> {
+fn refusal(
+    view: &CheckInput<'_>,
+    connection: &Connection,
+    attempt: &ConnectionAttempt,
+) -> Option<Finding> {
     let address = &connection.address;
     let text = format!("{address}: {}", attempt.error);
     let password_differs = |why| {
-        Finding::problem(Code::PasswordDiffers, &text)
+        Finding::problem(FindingCode::PasswordDiffers, &text)
             .why(why)
             .run("weave stop && weave launch --resume --password-file FILE, on the host with the wrong password; FILE has that of the others")
     };
@@ -267,7 +274,7 @@ fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
         ErrorKind::Ourself => {
             let target = view.target(address)?;
             Finding::note(
-                Code::TargetIsOurselves,
+                FindingCode::TargetIsOurselves,
                 format!("the target {target} is this host itself"),
             )
             .why("this is harmless; the daemon does not retry")
@@ -281,13 +288,13 @@ fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
             password_differs("that peer was launched with a password, this host without one")
         }
         ErrorKind::WrongPassword => password_differs("the hosts have different passwords"),
-        ErrorKind::Limit => Finding::warning(Code::ConnectionLimit, text)
+        ErrorKind::Limit => Finding::warning(FindingCode::ConnectionLimit, text)
             .why("traffic to that peer is relayed by other hosts, if possible")
             .run("weave options set --conn-limit COUNT (0 for no limit), on the host at its limit"),
-        ErrorKind::NoCommonOverlay => Finding::problem(Code::NoCommonOverlay, text)
+        ErrorKind::NoCommonOverlay => Finding::problem(FindingCode::NoCommonOverlay, text)
             .why("one of the two cannot use the fast path, and the other cannot use sleeve")
             .run("weave status, on both hosts, shows why an overlay is missing"),
-        ErrorKind::IncompatibleVersion => Finding::problem(Code::IncompatibleVersion, text)
+        ErrorKind::IncompatibleVersion => Finding::problem(FindingCode::IncompatibleVersion, text)
             .why("the two hosts cannot connect")
             .run("weave version --verbose, on both hosts; then upgrade the older one"),
         ErrorKind::NameCollision

@@ -1,17 +1,19 @@
-//! Checks of what single containers do: source addresses that are refused, and addresses that are used twice.
+//! Checks of what single containers do: source addresses that are refused, and addresses that are
+//! used twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_api_types::fastdp::Refusal;
+use weave_api_types::fastdp::RefusedSource;
 
-use super::{Code, Finding, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, list, seconds};
 
-/// Time for which a dropped packet is reported, in seconds. keepalived announces its address only when it takes it over.
+/// Time for which a dropped packet is reported, in seconds. keepalived announces its address only
+/// when it takes it over.
 pub(super) const RECENT: u64 = 600;
 /// Maximum number of addresses that get a finding each.
 const MAX_DUPLICATES: usize = 20;
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut found: Vec<_> = view
         .report
         .fast_datapath
@@ -25,7 +27,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 /// Finds addresses that containers of several hosts have, as happens when Docker allocates them.
-fn duplicate_addresses(view: &View<'_>) -> Vec<Finding> {
+fn duplicate_addresses(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut users: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for entry in view.report.dns.iter().flat_map(|dns| &dns.entries) {
         // An entry has this name only if a container on its own host has the address.
@@ -54,13 +56,13 @@ fn duplicate_address(address: &str, containers: BTreeSet<String>) -> Finding {
         list(&containers.into_iter().collect::<Vec<_>>())
     );
 
-    Finding::problem(Code::DuplicateAddress, what)
+    Finding::problem(FindingCode::DuplicateAddress, what)
             .why("connections to the address reach either container")
             .run("remove one of the containers, and create it again")
             .run("if Docker allocates their addresses, create their network with 'weave network create', or with a different --ip-range on each host")
 }
 
-fn refused_source(refusal: &Refusal) -> Finding {
+fn refused_source(refusal: &RefusedSource) -> Finding {
     let container = &refusal.container;
     let address = refusal.address;
     let mac = &refusal.mac;
@@ -73,7 +75,7 @@ fn refused_source(refusal: &Refusal) -> Finding {
 
     let ago = seconds(refusal.seconds_ago);
     let what = format!("packets of {container} from {source} are dropped, the latest {ago} ago");
-    let finding = Finding::warning(Code::SourceRefused, what)
+    let finding = Finding::warning(FindingCode::SourceRefused, what)
         .why("a container may send only from the addresses that it was given");
 
     let allow = |sources: &str| format!("weave attach --allow-source {sources} {container}");

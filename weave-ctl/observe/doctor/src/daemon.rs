@@ -1,9 +1,10 @@
-//! Checks whether this host's daemon runs, whether it is the right one, and what may prevent its start.
+//! Checks whether this host's daemon runs, whether it is the right one, and what may prevent its
+//! start.
 
 use weave_api_types::Report;
 
-use super::facts::{Answer, Data};
-use super::{Code, Finding, Fix, HostFacts, list};
+use super::facts::{ControlResponse, DataFileState};
+use super::{Finding, FindingCode, Fix, HostFacts, list};
 
 /// Consequence of a missing daemon.
 const NO_DAEMON: &str = "without a daemon no addresses are allocated, and changes in the cluster have no effect on this host";
@@ -16,24 +17,24 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
 
     if report.is_some_and(|report| !report.ready) {
         found.push(
-            Finding::warning(Code::NotReady, "the daemon is still starting")
+            Finding::warning(FindingCode::NotReady, "the daemon is still starting")
                 .why("commands may fail until it is ready")
                 .run("weave status, in a few seconds")
                 .temporary(),
         );
     }
 
-    if let Data::Incompatible(why) = &facts.data {
+    if let DataFileState::Incompatible(why) = &facts.data {
         found.push(
-            Finding::problem(Code::DataIncompatible, why.clone())
+            Finding::problem(FindingCode::DataIncompatible, why.clone())
                 .why("the daemon cannot start with this data")
                 .run("install the version of weave that wrote it")
                 .run("or start over: weave reset --force, then weave init or weave join"),
         );
     }
-    if let Data::Bad(why) = &facts.data {
+    if let DataFileState::Bad(why) = &facts.data {
         found.push(
-            Finding::problem(Code::DataDamaged, why.clone())
+            Finding::problem(FindingCode::DataDamaged, why.clone())
                 .why("the data file holds the peer name of this host, its part of the address range, and the addresses in use")
                 .run("with a backup: weave stop; weave restore FILE")
                 .run("without one: weave stop; move the file away, then: weave launch --resume. The host keeps its key or password")
@@ -51,26 +52,26 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     let Some(process) = &report.process else {
         let what = format!("the daemon at {address} is Weave Net {version}, not weave-ctl");
         let why = "its report has less information, so fewer checks are possible";
-        return vec![Finding::warning(Code::OtherDaemon, what).why(why)];
+        return vec![Finding::warning(FindingCode::OtherDaemon, what).why(why)];
     };
 
     let pid = process.pid;
     match facts.lock_holder {
         Some(holder) if holder.unsigned_abs() != pid => found.push(
-            Finding::problem(Code::TwoDaemons, format!("process {pid} answers at {address}, but process {holder} holds the daemon's lock file"))
+            Finding::problem(FindingCode::TwoDaemons, format!("process {pid} answers at {address}, but process {holder} holds the daemon's lock file"))
                 .why("commands reach the wrong daemon")
                 .run("set WEAVE_HTTP_ADDR, WEAVE_RUN_DIR and WEAVE_DATA_DIR to the values of the daemon that you want to check"),
         ),
         Some(_) => {}
         None => {
             let what = format!("the daemon (process {pid}) was launched with a different WEAVE_RUN_DIR");
-            found.push(Finding::note(Code::OtherRunDir, what).why("'weave stop' cannot find this daemon"));
+            found.push(Finding::note(FindingCode::OtherRunDir, what).why("'weave stop' cannot find this daemon"));
         }
     }
 
     if let Some(failure) = process.disk_failure() {
         found.push(
-            Finding::problem(Code::NotSaved, failure)
+            Finding::problem(FindingCode::NotSaved, failure)
                 .why("addresses cannot be allocated, released or exposed, and peers cannot be added; everything else works")
                 .run("fix the error above; the daemon then continues without a restart"),
         );
@@ -78,7 +79,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
 
     if let Some(hold) = &process.restore {
         found.push(
-            Finding::problem(Code::RestoreOnHold, hold.to_string())
+            Finding::problem(FindingCode::RestoreOnHold, hold.to_string())
                 .why("its containers stay disconnected, because the backup may be out of date")
                 .run(hold.advice()),
         );
@@ -87,7 +88,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     if process.restarts > 0 {
         let what = format!("weave was started again {}", process.restarted());
         found.push(
-            Finding::note(Code::Restarted, what)
+            Finding::note(FindingCode::Restarted, what)
                 .why("the daemon crashed, was killed, or lost power; traffic between containers continues during a restart")
                 .run("read the last lines of the previous daemon: weave logs"),
         );
@@ -97,7 +98,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
         let ours = &facts.version;
         let what = format!("the daemon is version {version}, but this command is version {ours}");
         found.push(
-            Finding::warning(Code::VersionDiffers, what)
+            Finding::warning(FindingCode::VersionDiffers, what)
                 .why("the daemon was not restarted after an update")
                 .run("weave restart"),
         );
@@ -105,7 +106,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
 
     for problem in &process.problems {
         found.push(
-            Finding::warning(Code::HostProblem, problem.clone())
+            Finding::warning(FindingCode::HostProblem, problem.clone())
                 .why("the daemon is running, but may not work as configured until this is fixed")
                 .run("weave status, to see whether the problem persists")
                 .run("fix the error above, or change the options with 'weave options set'"),
@@ -120,18 +121,19 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
     for user in &facts.port_users {
         let who = user.who.as_deref().unwrap_or("another process");
         found.push(
-            Finding::problem(Code::PortTaken, format!("{} is in use by {who}", user.port))
-                .why("the daemon cannot start while another program uses its port")
-                .run(
-                    "stop that process, or choose a different --port, --http-addr or --status-addr",
-                ),
+            Finding::problem(
+                FindingCode::PortTaken,
+                format!("{} is in use by {who}", user.port),
+            )
+            .why("the daemon cannot start while another program uses its port")
+            .run("stop that process, or choose a different --port, --http-addr or --status-addr"),
         );
     }
 
     if !facts.stale_pins.is_empty() {
         let files = list(&facts.stale_pins);
         let what = format!("a previous daemon left these files behind: {files}");
-        let mut finding = Finding::note(Code::Leftovers, what).why(
+        let mut finding = Finding::note(FindingCode::Leftovers, what).why(
             "they belong to interfaces that do not exist any more; the next launch removes them",
         );
         for path in &facts.stale_pins {
@@ -147,35 +149,39 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
 fn no_report(facts: &HostFacts) -> Option<Finding> {
     let address = &facts.address;
     Some(match (&facts.answer, facts.lock_holder) {
-        (Answer::Report, _) => return None,
-        (Answer::NoConnection(_), None) if facts.restarting => {
+        (ControlResponse::Report, _) => return None,
+        (ControlResponse::NoConnection(_), None) if facts.restarting => {
             let what =
                 "the daemon keeps crashing, and is restarting".to_owned() + &last_error(facts);
-            Finding::problem(Code::Restarting, what)
+            Finding::problem(FindingCode::Restarting, what)
                 .why(NO_DAEMON)
                 .run("weave logs")
                 .run("weave stop, to end the restarts")
         }
-        (Answer::NoConnection(_), None) => not_running(facts),
+        (ControlResponse::NoConnection(_), None) => not_running(facts),
         // The host checks already report that the daemon is out of file descriptors.
-        (Answer::NoConnection(_) | Answer::Timeout, _) if facts.is_out_of_files() => return None,
-        (Answer::NoConnection(why), Some(pid)) => {
+        (ControlResponse::NoConnection(_) | ControlResponse::Timeout, _)
+            if facts.is_out_of_files() =>
+        {
+            return None;
+        }
+        (ControlResponse::NoConnection(why), Some(pid)) => {
             let what = format!("the daemon is running (process {pid}), but does not answer: {why}");
-            Finding::problem(Code::DaemonNotAnswering, what)
+            Finding::problem(FindingCode::DaemonNotAnswering, what)
                 .why("commands do not work; traffic between containers continues")
                 .run("set WEAVE_HTTP_ADDR, if the daemon was launched with a different --http-addr")
                 .run("otherwise: weave stop && weave launch --resume")
         }
-        (Answer::Timeout, _) => {
+        (ControlResponse::Timeout, _) => {
             let what = format!("the daemon at {address} accepts connections, but does not respond");
-            Finding::problem(Code::DaemonNotAnswering, what)
+            Finding::problem(FindingCode::DaemonNotAnswering, what)
                 .why("the daemon is stuck: changes in the cluster have no effect on this host, but traffic continues")
                 .run("weave restart (save the log first, and report the problem)")
         }
-        (Answer::Other(why), _) => {
+        (ControlResponse::Other(why), _) => {
             let what =
                 format!("the program that answers at {address} is not a weave daemon: {why}");
-            Finding::problem(Code::NotWeave, what)
+            Finding::problem(FindingCode::NotWeave, what)
                 .why("commands reach another program, and a weave daemon cannot use this address")
                 .run("stop that program, or set WEAVE_HTTP_ADDR=127.0.0.1:OTHER for all commands")
         }
@@ -201,8 +207,8 @@ fn not_running(facts: &HostFacts) -> Finding {
     }
     what.push_str(&last_error(facts));
 
-    let finding = Finding::problem(Code::DaemonNotRunning, what).why(NO_DAEMON);
-    if matches!(facts.data, Data::Incompatible(_)) {
+    let finding = Finding::problem(FindingCode::DaemonNotRunning, what).why(NO_DAEMON);
+    if matches!(facts.data, DataFileState::Incompatible(_)) {
         return finding;
     }
     if never_launched {

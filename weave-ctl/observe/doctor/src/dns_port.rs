@@ -1,9 +1,9 @@
 //! Conflicts between WeaveDNS and other programs about port 53.
 
 use super::facts::DnsConflicts;
-use super::{Code, Finding, View, list};
+use super::{CheckInput, Finding, FindingCode, list};
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let Some(dns) = &view.report.dns else {
         return Vec::new();
     };
@@ -23,7 +23,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             list(blocked)
         );
         found.push(
-            Finding::problem(Code::DnsPort, what)
+            Finding::problem(FindingCode::DnsPort, what)
                 .why("a port cannot be published on all addresses while a program has it on one of them")
                 .run("publish it on one address of this host: docker run -p ADDRESS:53:53/udp ...")
                 .run("or, if all containers use --net=weave: weave options set --dns-listen-address 127.0.0.1:5300"),
@@ -39,10 +39,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         );
         let what = format!("another program has port 53 of {taken}");
         let finding = if misled.is_empty() {
-            Finding::note(Code::DnsPort, what)
+            Finding::note(FindingCode::DnsPort, what)
         } else {
             Finding::warning(
-                Code::DnsPort,
+                FindingCode::DnsPort,
                 format!("{what}, so WeaveDNS does not answer {}", list(misled)),
             )
         };

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use weave_linux::firewall::blocking_chains::BlockingChain;
 use weave_types::address::IpNetwork;
 
-/// Descriptors that the daemon needs beyond those that it keeps open, for example to load BPF programs.
+/// Descriptors that the daemon needs beyond those that it keeps open, for example to load BPF
+/// programs.
 const SPARE_FILES: u64 = 64;
 
 /// Input of the checks besides the daemon's report.
@@ -19,7 +20,7 @@ pub struct HostFacts {
     /// Address of the daemon's control interface.
     pub address: String,
     /// Response from that address.
-    pub answer: Answer,
+    pub answer: ControlResponse,
     /// Process that holds the lock of the run directory.
     pub lock_holder: Option<i32>,
     /// Number of files that the holder of the lock has open, and its soft limit.
@@ -31,7 +32,7 @@ pub struct HostFacts {
     /// Whether the host has data, options, a password or a key of a cluster.
     pub is_set_up: bool,
     /// State of the data file.
-    pub data: Data,
+    pub data: DataFileState,
     /// Other programs that use the daemon's ports.
     pub port_users: Vec<PortUser>,
     /// Version of the kernel: major and minor.
@@ -51,7 +52,7 @@ pub struct HostFacts {
     /// Name of the bridge.
     pub bridge_name: String,
     /// State of the bridge, if it exists.
-    pub bridge: Option<Bridge>,
+    pub bridge: Option<BridgeFacts>,
     /// Host ends of containers' interfaces that are not attached to the bridge.
     pub off_bridge: Vec<String>,
     /// Running containers that cannot reach one of their subnets.
@@ -59,7 +60,7 @@ pub struct HostFacts {
     /// Addresses that Docker containers have tried to reach in vain.
     pub failed_attempts: Vec<FailedAttempt>,
     /// Containers of this host, by address.
-    pub holders: BTreeMap<IpAddr, Holder>,
+    pub holders: BTreeMap<IpAddr, AddressHolderFacts>,
     /// Docker containers that need a port of WeaveDNS.
     pub dns_conflicts: DnsConflicts,
     /// Running containers of Compose that keep data on this host.
@@ -68,14 +69,15 @@ pub struct HostFacts {
     pub port_rules: PortRules,
     /// Firewall tables of other programs that drop traffic of containers.
     pub blocking_chains: Vec<BlockingChain>,
-    /// Firewall chains and tc filters of other programs that are meant to see packets which now skip them.
+    /// Firewall chains and tc filters of other programs that are meant to see packets which now
+    /// skip them.
     pub skipped: Vec<String>,
     /// Overlap of the allocation range with the host's routes.
     pub overlap: Option<RouteOverlap>,
     /// Overlap of the containers' IPv6 prefix with the host's routes.
     pub ipv6_overlap: Option<RouteOverlap>,
     /// Disk of the data directory.
-    pub disk: Option<Disk>,
+    pub disk: Option<DiskSpace>,
     /// Resolved addresses of the targets that are names.
     pub resolved: BTreeMap<String, Vec<IpAddr>>,
 }
@@ -97,7 +99,7 @@ pub struct RouteOverlap {
 
 /// Container that has an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct AddressHolderFacts {
     pub name: String,
     /// Whether its runtime asks for the addresses, so that only a restart gives it new ones.
     pub needs_restart: bool,
@@ -147,7 +149,7 @@ pub struct ServiceVolume {
 
 /// Response from the control address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Answer {
+pub enum ControlResponse {
     /// The daemon sent its report.
     #[default]
     Report,
@@ -174,7 +176,7 @@ pub enum PortRules {
 
 /// State of the data file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Data {
+pub enum DataFileState {
     /// Unknown, because a daemon has the file open or root is needed.
     #[default]
     Unknown,
@@ -183,7 +185,8 @@ pub enum Data {
     Good,
     /// The file is damaged, with the reason and what to do.
     Bad(String),
-    /// Another version of weave wrote the file in a format that this one cannot read; with the details.
+    /// Another version of weave wrote the file in a format that this one cannot read; with the
+    /// details.
     Incompatible(String),
 }
 
@@ -198,7 +201,7 @@ pub struct PortUser {
 
 /// State of the bridge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Bridge {
+pub struct BridgeFacts {
     /// Whether the bridge is up.
     pub up: bool,
     /// Interfaces attached to the bridge.
@@ -209,7 +212,7 @@ pub struct Bridge {
 
 /// Disk space in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskSpace {
     pub path: String,
     /// Space available to the daemon.
     pub free: u64,

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::Code;
+use crate::FindingCode;
 
 /// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -26,7 +26,8 @@ pub enum Fix {
     Forget { target: String },
     /// Retry a target that the daemon has given up on, as it was given to `launch` or `connect`.
     Reconnect { target: String },
-    /// Remove an interface from the bridge and add it again, which makes the daemon attach its BPF program.
+    /// Remove an interface from the bridge and add it again, which makes the daemon attach its BPF
+    /// program.
     Replug { port: String },
     /// Remove a file that a daemon has left behind.
     Remove { path: String },
@@ -36,7 +37,7 @@ pub enum Fix {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Identifier for scripts, which never changes.
-    pub id: Code,
+    pub id: FindingCode,
     pub(crate) severity: Severity,
     /// Description with names and numbers.
     pub(crate) what: String,
@@ -44,13 +45,14 @@ pub struct Finding {
     pub(crate) why: &'static str,
     /// Commands or steps that solve the problem.
     pub(crate) run: Vec<String>,
-    /// Peer names, addresses or interfaces that the finding is about; empty if it is about this host.
+    /// Peer names, addresses or interfaces that the finding is about; empty if it is about this
+    /// host.
     pub(crate) subjects: Vec<String>,
     /// Cause that several hosts can share although their subjects differ; otherwise empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) shared_cause: String,
     /// Findings that explain this one, and have to be fixed first.
-    pub(crate) follows_from: Vec<Code>,
+    pub(crate) follows_from: Vec<FindingCode>,
     /// Repairs that `--fix` applies.
     pub safe_fix: Vec<Fix>,
     /// The finding may be temporary, so it is reported only if a second check confirms it.
@@ -59,7 +61,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub(super) fn new(severity: Severity, id: Code, what: String) -> Self {
+    pub(super) fn new(severity: Severity, id: FindingCode, what: String) -> Self {
         Self {
             id,
             severity,
@@ -74,15 +76,15 @@ impl Finding {
         }
     }
 
-    pub(super) fn problem(id: Code, what: impl Into<String>) -> Self {
+    pub(super) fn problem(id: FindingCode, what: impl Into<String>) -> Self {
         Self::new(Severity::Problem, id, what.into())
     }
 
-    pub(super) fn warning(id: Code, what: impl Into<String>) -> Self {
+    pub(super) fn warning(id: FindingCode, what: impl Into<String>) -> Self {
         Self::new(Severity::Warning, id, what.into())
     }
 
-    pub(super) fn note(id: Code, what: impl Into<String>) -> Self {
+    pub(super) fn note(id: FindingCode, what: impl Into<String>) -> Self {
         Self::new(Severity::Note, id, what.into())
     }
 
@@ -124,9 +126,9 @@ impl Finding {
                     .any(|subject| earlier.subjects.contains(subject)))
     }
 
-    /// Returns the codes of the findings in `all` that explain this one. A milder finding never hides a more severe one,
-    /// and one about a peer never hides one about another.
-    fn causes(&self, all: &[Self]) -> Vec<Code> {
+    /// Returns the codes of the findings in `all` that explain this one. A milder finding never
+    /// hides a more severe one, and one about a peer never hides one about another.
+    fn causes(&self, all: &[Self]) -> Vec<FindingCode> {
         let causes: Vec<_> = all
             .iter()
             .filter(|other| self.id.causes().contains(&other.id) && other.severity <= self.severity)
@@ -163,7 +165,8 @@ pub fn link_causes(findings: &mut [Finding]) {
     }
 }
 
-/// Returns whether two findings may be about the same thing. A finding without subjects is about the whole host.
+/// Returns whether two findings may be about the same thing. A finding without subjects is about
+/// the whole host.
 #[must_use]
 pub fn subjects_overlap(first: &[String], second: &[String]) -> bool {
     first.is_empty() || second.is_empty() || first.iter().any(|subject| second.contains(subject))

@@ -6,7 +6,7 @@ use weave_linux::firewall::blocking_chains::BlockingChain;
 use weave_linux::unprivileged;
 
 use super::facts::{PortRules, RouteOverlap};
-use super::{Code, Finding, Fix, HostFacts, list, seconds};
+use super::{Finding, FindingCode, Fix, HostFacts, list, seconds};
 
 /// Oldest supported kernel for the fast path.
 const OLDEST_KERNEL: (u32, u32) = (5, 10);
@@ -21,7 +21,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     let mut found = Vec::new();
     if !facts.root {
         let what = "without root, the ports, BPF programs and the data file cannot be checked";
-        found.push(Finding::note(Code::NotRoot, what).run("sudo weave-ctl doctor"));
+        found.push(Finding::note(FindingCode::NotRoot, what).run("sudo weave-ctl doctor"));
     }
 
     kernel(report, facts, &mut found);
@@ -32,7 +32,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     if facts.no_portmap {
         let what = "the directory of the CNI plugins has no plugin \"portmap\"";
         found.push(
-            Finding::problem(Code::NoPortmap, what)
+            Finding::problem(FindingCode::NoPortmap, what)
                 .why("the network configuration of weave names it, so the runtime cannot start containers")
                 .run("install the standard CNI plugins (containernetworking-plugins) into that directory"),
         );
@@ -40,7 +40,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
 
     if !facts.skipped.is_empty() {
         found.push(
-            Finding::note(Code::StackSkipped, format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))
+            Finding::note(FindingCode::StackSkipped, format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))
                 .why("they bypass the host's network stack, so only heartbeats and broadcasts are limited, logged or changed there")
                 .run("weave options set --no-stack-bypass, if all packets must pass there"),
         );
@@ -55,7 +55,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         let subnet = &lost.subnet;
         let what = format!("{container} has no route to its subnet {subnet}, or no address in it");
         found.push(
-            Finding::problem(Code::ContainerDetached, what)
+            Finding::problem(FindingCode::ContainerDetached, what)
                 .about([&lost.port])
                 .why("the container is cut off: its interface is down or gone, or has lost its address or its route")
                 .run(format!("ip link delete {}, after which weave recreates the interface", lost.port))
@@ -72,7 +72,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         };
         found.push(
             Finding::warning(
-                Code::RouteOverlap,
+                FindingCode::RouteOverlap,
                 format!("Network {network} overlaps with existing route {route} on host"),
             )
             .why("containers may have the same addresses as hosts outside the network")
@@ -98,9 +98,9 @@ fn low_disk(facts: &HostFacts) -> Option<Finding> {
 
     let what = format!("{free} MB of {total} MB are free on the disk that holds {path}");
     let finding = if disk.free < FULL_DISK {
-        Finding::problem(Code::DiskFull, what)
+        Finding::problem(FindingCode::DiskFull, what)
     } else {
-        Finding::warning(Code::DiskFull, what)
+        Finding::warning(FindingCode::DiskFull, what)
     };
 
     Some(
@@ -127,7 +127,7 @@ fn peers_in_range(report: &Report) -> Option<Finding> {
 
     let peers = list(&peers.iter().map(ToString::to_string).collect::<Vec<_>>());
     Some(
-        Finding::warning(Code::PeerInRange, format!("the containers' range includes addresses of hosts: {peers}"))
+        Finding::warning(FindingCode::PeerInRange, format!("the containers' range includes addresses of hosts: {peers}"))
             .why("containers cannot reach these hosts, and neither can a host that has an address on the weave network")
             .run("connect the hosts at addresses outside the range, or choose a different range on all hosts"),
     )
@@ -144,10 +144,10 @@ fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
     let finding = match facts.lock_holder {
         Some(pid) if facts.is_out_of_files() => {
             let raised = open.saturating_mul(2).max(RAISED_FILE_LIMIT);
-            Finding::problem(Code::OutOfFiles, what).run(format!("prlimit --pid {pid} --nofile={raised}"))
+            Finding::problem(FindingCode::OutOfFiles, what).run(format!("prlimit --pid {pid} --nofile={raised}"))
         }
         _ if limit > 0 && open.saturating_mul(10) >= limit.saturating_mul(8) => {
-            Finding::warning(Code::FileLimit, what).run(
+            Finding::warning(FindingCode::FileLimit, what).run(
                 "raise the limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit), then: weave restart",
             )
         }
@@ -157,18 +157,19 @@ fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
     Some(finding.why("at the limit the daemon accepts no new connections, commands fail, and new policies are not enforced"))
 }
 
-/// Checks the firewall rules that keep containers and users of this host away from weave's TCP and UDP ports.
+/// Checks the firewall rules that keep containers and users of this host away from weave's TCP and
+/// UDP ports.
 fn port_rules(rules: &PortRules) -> Option<Finding> {
     match rules {
         PortRules::Unknown | PortRules::Dropped(0) => None,
         PortRules::Unchecked(why) => Some(
-            Finding::warning(Code::FirewallUnchecked, format!("the firewall was not checked: {why}"))
+            Finding::warning(FindingCode::FirewallUnchecked, format!("the firewall was not checked: {why}"))
                 .why("the daemon cannot change or repair its rules while the program hangs")
                 .run("nft list ruleset, to see whether it answers now"),
         ),
         PortRules::Absent => Some(
             Finding::warning(
-                Code::NoFence,
+                FindingCode::NoFence,
                 "no firewall rules protect the ports of weave from containers and users of this host",
             )
             .why("containers and users can impersonate this host, and send any traffic to containers of other hosts; all containers can reach the servers of this host")
@@ -177,7 +178,7 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
         ),
         PortRules::Dropped(packets) => Some(
             Finding::note(
-                Code::FencedOff,
+                FindingCode::FencedOff,
                 format!("weave dropped {packets} packets sent to its ports by containers, users or networks behind this host"),
             )
             .why("only root and other hosts may use these ports")
@@ -194,10 +195,10 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
     let why = "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
 
     let found = if blocking.routed {
-        Finding::warning(Code::FirewallDrops, what)
+        Finding::warning(FindingCode::FirewallDrops, what)
             .why("weave cannot accept packets that another firewall table drops; no change is needed if you want to keep other machines out")
     } else {
-        Finding::problem(Code::FirewallDrops, what).why(why)
+        Finding::problem(FindingCode::FirewallDrops, what).why(why)
     };
 
     let found = found.run(&blocking.remedy);
@@ -216,25 +217,28 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
 
     if let Some((major, minor)) = facts.kernel.filter(|kernel| *kernel < OLDEST_KERNEL) {
         found.push(
-            Finding::warning(Code::OldKernel, format!("this host runs Linux {major}.{minor}"))
+            Finding::warning(FindingCode::OldKernel, format!("this host runs Linux {major}.{minor}"))
                 .why("the fast path needs Linux 5.10 or later; without it traffic goes through userspace, which is slower")
                 .run("update the kernel"),
         );
     }
 
     if facts.is_unprivileged {
-        found.push(Finding::note(Code::NoFastPath, unprivileged::NO_BPF));
+        found.push(Finding::note(FindingCode::NoFastPath, unprivileged::NO_BPF));
     } else if let Some(dir) = &facts.no_bpffs {
         found.push(
-            Finding::warning(Code::NoBpffs, format!("{dir} is not in a BPF file system"))
-                .why("without it traffic goes through Open vSwitch or userspace, which are slower")
-                .run("mount -t bpf bpf /sys/fs/bpf"),
+            Finding::warning(
+                FindingCode::NoBpffs,
+                format!("{dir} is not in a BPF file system"),
+            )
+            .why("without it traffic goes through Open vSwitch or userspace, which are slower")
+            .run("mount -t bpf bpf /sys/fs/bpf"),
         );
     }
 
     if facts.no_tun {
         found.push(
-            Finding::warning(Code::NoTun, "there is no /dev/net/tun")
+            Finding::warning(FindingCode::NoTun, "there is no /dev/net/tun")
                 .why("without it the fallback overlay, sleeve, does not work: peers that the fast path cannot reach are disconnected")
                 .run(if facts.is_unprivileged { unprivileged::ADD_TUN } else { "modprobe tun" }),
         );
@@ -242,7 +246,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
 
     if let Some(why) = &facts.no_object {
         found.push(
-            Finding::warning(Code::NoBpfObject, why.clone())
+            Finding::warning(FindingCode::NoBpfObject, why.clone())
                 .why("without it traffic goes through Open vSwitch or userspace, which are slower")
                 .run("cargo xtask build-ebpf"),
         );
@@ -257,7 +261,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     if !repairs.problems.is_empty() {
         found.push(
             Finding::problem(
-                Code::NotRepaired,
+                FindingCode::NotRepaired,
                 format!("the daemon cannot repair the network of this host: {}", repairs.problems.join("; ")),
             )
             .why("another program has changed or deleted parts of the network; containers may be disconnected until they are restored")
@@ -269,7 +273,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     if !repairs.latest.is_empty() && repairs.seconds_ago < RECENT {
         found.push(
             Finding::note(
-                Code::ChangedByOthers,
+                FindingCode::ChangedByOthers,
                 format!(
                     "another program has changed or deleted parts of the network, and the daemon has repaired them (repairs so far: {}); most recently {} ago: {}",
                     repairs.counts.values().sum::<u64>(),
@@ -291,7 +295,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         let Some(bridge) = &facts.bridge else {
             let what = format!("the daemon is running, but there is no bridge {name}");
             found.push(
-                Finding::problem(Code::BridgeMissing, what)
+                Finding::problem(FindingCode::BridgeMissing, what)
                     .why("containers of this host are disconnected from the network")
                     .run(relaunch)
                     .run("or set WEAVE_BRIDGE, if weave was launched with a different --weave-bridge")
@@ -302,10 +306,13 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
 
         if !bridge.up {
             found.push(
-                Finding::problem(Code::BridgeDown, format!("the bridge {name} is down"))
-                    .why("containers of this host are disconnected from the network")
-                    .run(format!("ip link set {name} up"))
-                    .temporary(),
+                Finding::problem(
+                    FindingCode::BridgeDown,
+                    format!("the bridge {name} is down"),
+                )
+                .why("containers of this host are disconnected from the network")
+                .run(format!("ip link set {name} up"))
+                .temporary(),
             );
         }
 
@@ -325,7 +332,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         {
             let what = format!("the interface {port} is not attached to the bridge {name}");
             found.push(
-                Finding::problem(Code::PortMissing, what)
+                Finding::problem(FindingCode::PortMissing, what)
                     .about([port])
                     .why("traffic to other hosts does not leave this host")
                     .run(format!("ip link set {port} master {name}"))
@@ -341,7 +348,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         let ports = list(&facts.off_bridge);
         let what =
             format!("interfaces of containers are not attached to the bridge {name}: {ports}");
-        let mut finding = Finding::problem(Code::ContainerUnplugged, what)
+        let mut finding = Finding::problem(FindingCode::ContainerUnplugged, what)
             .about(&facts.off_bridge)
             .why("these containers are disconnected from the network");
         for port in &facts.off_bridge {
@@ -364,7 +371,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
 
     let ports = list(&bridge.without_program);
     let what = format!("weave's BPF program is no longer attached to {ports}");
-    let mut finding = Finding::warning(Code::ProgramDetached, what).about(&bridge.without_program).why(
+    let mut finding = Finding::warning(FindingCode::ProgramDetached, what).about(&bridge.without_program).why(
         "traffic on these interfaces does not use the fast path; a VXLAN interface receives nothing at all",
     );
 
@@ -379,8 +386,8 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     found.push(finding.temporary());
 }
 
-/// Returns whether the interface is the host end of a container's interface, to which the daemon attaches its program
-/// when the interface is added to the bridge.
+/// Returns whether the interface is the host end of a container's interface, to which the daemon
+/// attaches its program when the interface is added to the bridge.
 pub(super) fn is_container(port: &str) -> bool {
     port.starts_with(weave_linux::bridge::HOST_END)
 }

@@ -5,15 +5,16 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use weave_api_types::hosts::{Cluster, LeaseStatus, Role};
 
-use super::{Code, Finding, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, list, seconds};
 
 /// Time in seconds that a new daemon may take to get a lease.
 const FIRST_LEASE: u64 = 10;
 
 pub(super) const RESTART_EARLIER_CONTAINERS: &str = "restart the containers that ran before this host joined, as their addresses belong to a revoked host";
 
-impl View<'_> {
-    /// Returns whether the roster has a host with this peer name, and all such hosts have one of these roles.
+impl CheckInput<'_> {
+    /// Returns whether the roster has a host with this peer name, and all such hosts have one of
+    /// these roles.
     fn has_role(&self, name: &str, roles: &[Role]) -> bool {
         let all = self.roles.get(name);
         all.is_some_and(|all| all.iter().all(|role| roles.contains(role)))
@@ -35,7 +36,8 @@ impl View<'_> {
             .sum()
     }
 
-    /// Returns whether an address is in space that an admin has yet to take over from a revoked host.
+    /// Returns whether an address is in space that an admin has yet to take over from a revoked
+    /// host.
     pub(super) fn is_of_revoked_host(&self, address: IpAddr) -> bool {
         let IpAddr::V4(address) = address else {
             return false;
@@ -53,7 +55,8 @@ impl View<'_> {
         })
     }
 
-    /// Returns the command that removes a host from this kind of cluster, with a placeholder for its name.
+    /// Returns the command that removes a host from this kind of cluster, with a placeholder for
+    /// its name.
     pub(super) fn removal_command(&self) -> &'static str {
         match self.report.cluster {
             Some(_) => "weave revoke NAME, on an admin",
@@ -67,13 +70,13 @@ impl View<'_> {
     }
 }
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let Some(cluster) = &view.report.cluster else {
         return Vec::new();
     };
 
     let shut_out = cluster.shut_out.iter().map(|why| {
-        Finding::problem(Code::NotAMember, why.clone())
+        Finding::problem(FindingCode::NotAMember, why.clone())
             .why("no other host exchanges traffic with this one")
     });
     let lease = match &cluster.lease {
@@ -89,13 +92,13 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             cluster
                 .warnings
                 .iter()
-                .map(|what| Finding::warning(Code::HostKeys, what).run("weave hosts")),
+                .map(|what| Finding::warning(FindingCode::HostKeys, what).run("weave hosts")),
         )
         .collect()
 }
 
 /// Reports what the other hosts refuse from this one, with the commands that allow it.
-fn missing_grants(view: &View<'_>, cluster: &Cluster) -> Option<Finding> {
+fn missing_grants(view: &CheckInput<'_>, cluster: &Cluster) -> Option<Finding> {
     if cluster.refused.is_empty() {
         return None;
     }
@@ -118,12 +121,13 @@ fn missing_grants(view: &View<'_>, cluster: &Cluster) -> Option<Finding> {
         "will refuse after 'weave lock':"
     };
     let mut finding = Finding::warning(
-        Code::NoGrant,
+        FindingCode::NoGrant,
         format!("other hosts {verb} {}", list(&what)),
     )
     .why("a member may use only its own addresses, names without dots, and the projects of its scope; an admin can name any address with 'weave dns-add'");
 
-    // Containers that still have a revoked host's addresses only need a restart, so don't suggest a permanent grant.
+    // Containers that still have a revoked host's addresses only need a restart, so don't suggest a
+    // permanent grant.
     let mut holders = view.facts.holders.keys();
     if holders.any(|address| view.is_of_revoked_host(*address)) {
         return Some(finding.run(RESTART_EARLIER_CONTAINERS));
@@ -136,7 +140,8 @@ fn missing_grants(view: &View<'_>, cluster: &Cluster) -> Option<Finding> {
     Some(finding)
 }
 
-/// Reports the admins that are unreachable although other hosts have leases from them. Those hosts report that themselves.
+/// Reports the admins that are unreachable although other hosts have leases from them. Those hosts
+/// report that themselves.
 fn absent_lessors(cluster: &Cluster) -> Vec<Finding> {
     let mut found = Vec::new();
     let is_permanent = cluster.lease.is_none();
@@ -149,7 +154,7 @@ fn absent_lessors(cluster: &Cluster) -> Vec<Finding> {
                 list(&lessees)
             );
             found.push(
-                Finding::warning(Code::NoLease, what)
+                Finding::warning(FindingCode::NoLease, what)
                     .why("an ephemeral host that cannot reach its admin disconnects its containers when its lease ends")
                     .run(format!("start weave on {name}, or restore the connection to it"))
                     .run(format!("if it is gone for good: weave revoke {name}, and have its hosts join anew with a token of another admin")),
@@ -160,11 +165,11 @@ fn absent_lessors(cluster: &Cluster) -> Vec<Finding> {
     found
 }
 
-fn overdue_lease(view: &View<'_>, lease: &LeaseStatus) -> Option<Finding> {
+fn overdue_lease(view: &CheckInput<'_>, lease: &LeaseStatus) -> Option<Finding> {
     let lessor = &lease.lessor;
     let finding = match lease.seconds_left {
         0 => Finding::problem(
-            Code::NoLease,
+            FindingCode::NoLease,
             format!("this ephemeral host has no lease from {lessor}"),
         ),
         left if left < lease.absence_seconds / 2 => {
@@ -172,7 +177,7 @@ fn overdue_lease(view: &View<'_>, lease: &LeaseStatus) -> Option<Finding> {
                 "{lessor} does not renew the lease of this ephemeral host, which ends in {}",
                 seconds(left)
             );
-            Finding::warning(Code::NoLease, what)
+            Finding::warning(FindingCode::NoLease, what)
         }
         _ => return None,
     };

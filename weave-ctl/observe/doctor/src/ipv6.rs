@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{Code, Finding, View, list};
+use super::{CheckInput, Finding, FindingCode, list};
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let ipam = view.report.ipam.as_ref();
     let Some(ours) = ipam.and_then(|ipam| ipam.ipv6_prefix.as_deref()) else {
         return Vec::new();
@@ -29,7 +29,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             let text = format!(
                 "containers have IPv6 addresses in {ours} on this host, but in {theirs} on {names}"
             );
-            Finding::warning(Code::Ipv6PrefixDiffers, text)
+            Finding::warning(FindingCode::Ipv6PrefixDiffers, text)
                 .why("containers with different prefixes cannot reach each other over IPv6")
                 .run(format!(
                     "weave options set --ipalloc-range6 {ours} on all hosts"

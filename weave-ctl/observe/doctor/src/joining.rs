@@ -6,17 +6,19 @@ use weave_api_types::{Connection, OverlayInUse, Report, State};
 use weave_types::connection::ErrorKind;
 use weave_types::fallback::Fallback;
 
-use super::{Code, Finding, HostFacts, Severity, View, connections, hosts, list, ring};
+use super::{
+    CheckInput, Finding, FindingCode, HostFacts, Severity, connections, hosts, list, ring,
+};
 
 /// Findings of `doctor` that [`unreached`] replaces by shorter ones.
-const UNREACHED: [Code; 2] = [Code::TargetUnreachable, Code::PeersLost];
+const UNREACHED: [FindingCode; 2] = [FindingCode::TargetUnreachable, FindingCode::PeersLost];
 
 /// Maximum number of problems in the text; `doctor` shows all.
 const MAX_PROBLEMS: usize = 3;
 
 /// State of a host that has just been launched.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Joining {
+pub struct JoinSummary {
     /// Whether waiting longer is unlikely to change the text.
     pub is_settled: bool,
     /// Whether traffic flows to another host.
@@ -27,9 +29,9 @@ pub struct Joining {
 
 /// Describes the connections of a new daemon.
 #[must_use]
-pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
+pub fn describe(report: &Report, facts: &HostFacts) -> JoinSummary {
     let router = &report.router;
-    let view = View::new(report, facts);
+    let view = CheckInput::new(report, facts);
 
     let (established, one_way): (Vec<_>, Vec<_>) =
         in_state(report, State::Established).partition(|connection| is_mutual(report, connection));
@@ -103,7 +105,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         || established
             .iter()
             .any(|connection| may_become_faster(connection));
-    Joining {
+    JoinSummary {
         has_joined: !established.is_empty(),
         is_settled: !is_changing
             && (is_alone || !problems.is_empty() || router.peers.len() > established.len().max(1)),
@@ -120,7 +122,11 @@ fn in_state(report: &Report, state: State) -> impl Iterator<Item = &Connection> 
 }
 
 /// Returns the problems of the connections. `pending` are those that carry no traffic yet.
-fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection]) -> Vec<Finding> {
+fn problems(
+    view: &CheckInput<'_>,
+    pending: &[&Connection],
+    established: &[&Connection],
+) -> Vec<Finding> {
     let has_joined = !established.is_empty();
     let router = &view.report.router;
     let mut problems = [
@@ -135,7 +141,7 @@ fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection
 
     for finding in problems
         .iter_mut()
-        .filter(|finding| finding.id == Code::PasswordDiffers)
+        .filter(|finding| finding.id == FindingCode::PasswordDiffers)
     {
         // The reason says the same as the error, in fewer words.
         let address = list(&finding.subjects);
@@ -145,7 +151,8 @@ fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection
         ];
     }
 
-    // Once an encrypted host has joined, only its given targets count: other hosts may be behind NAT, and need not accept connections.
+    // Once an encrypted host has joined, only its given targets count: other hosts may be behind
+    // NAT, and need not accept connections.
     problems.extend(
         router
             .connections
@@ -160,7 +167,7 @@ fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection
         for (connection, attempt) in router.attempts() {
             let what = format!("{}: {}", connection.address, attempt.error);
             if attempt.code != ErrorKind::Ourself {
-                problems.push(Finding::problem(Code::TargetUnreachable, what));
+                problems.push(Finding::problem(FindingCode::TargetUnreachable, what));
             }
         }
     }
@@ -169,7 +176,7 @@ fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection
         let address = &connection.address;
         let what =
             format!("{address} answers over TCP, but container traffic does not get through");
-        Finding::problem(Code::ConnectionPending, what)
+        Finding::problem(FindingCode::ConnectionPending, what)
             .run(connections::allow_udp(router.port, [*connection]))
     }));
 
@@ -207,7 +214,7 @@ fn unreached(connection: &Connection) -> Option<Finding> {
         return None;
     };
 
-    Some(Finding::problem(Code::TargetUnreachable, what).run(step))
+    Some(Finding::problem(FindingCode::TargetUnreachable, what).run(step))
 }
 
 /// Returns whether a connection is on sleeve only because the fast path has not answered yet.
@@ -217,7 +224,8 @@ fn may_become_faster(connection: &Connection) -> bool {
     connection.is_on_sleeve() && reason.is_none_or(Fallback::is_initial)
 }
 
-/// Returns the names of the neighbours by the path to them, and by the reason why it is not the fast one.
+/// Returns the names of the neighbours by the path to them, and by the reason why it is not the
+/// fast one.
 fn paths<'a>(
     established: &[&'a Connection],
 ) -> BTreeMap<(&'static str, Option<&'a Fallback>), Vec<String>> {

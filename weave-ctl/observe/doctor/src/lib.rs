@@ -1,7 +1,8 @@
-//! Checks behind `weave-ctl doctor`: they find problems on a host and in its cluster, and suggest what to do.
+//! Checks behind `weave-ctl doctor`: they find problems on a host and in its cluster, and suggest
+//! what to do.
 //!
-//! Each check is a pure function from the daemon's report and the state of the host to a list of findings; there is
-//! one file for each kind of check.
+//! Each check is a pure function from the daemon's report and the state of the host to a list of
+//! findings; there is one file for each kind of check.
 
 mod clocks;
 mod code;
@@ -35,25 +36,25 @@ mod volumes;
 
 use std::collections::BTreeMap;
 
-pub use code::Code;
+pub use code::FindingCode;
 pub use facts::HostFacts;
 pub use finding::{Finding, Fix, Severity, link_causes, subjects_overlap};
-use names::Names;
+use names::PeerNicknames;
 use weave_api_types::hosts::Role;
-use weave_api_types::{Remote, Report};
+use weave_api_types::{RemotePeerStatus, Report};
 
 /// Input of the checks of a running daemon.
-struct View<'a> {
+struct CheckInput<'a> {
     report: &'a Report,
     facts: &'a HostFacts,
-    names: Names,
+    names: PeerNicknames,
     /// Roles in the roster, by peer name. A member may have the name of a revoked host.
     roles: BTreeMap<&'a str, Vec<Role>>,
 }
 
-impl<'a> View<'a> {
+impl<'a> CheckInput<'a> {
     fn new(report: &'a Report, facts: &'a HostFacts) -> Self {
-        let names = Names::new(report);
+        let names = PeerNicknames::new(report);
         let mut roles = BTreeMap::<_, Vec<_>>::new();
         for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
             roles.entry(host.name.as_str()).or_default().push(host.role);
@@ -68,20 +69,20 @@ impl<'a> View<'a> {
     }
 
     /// Peers at the other end of this host's connections.
-    fn remotes(&self) -> impl Iterator<Item = &'a Remote> + use<'a> {
+    fn remotes(&self) -> impl Iterator<Item = &'a RemotePeerStatus> + use<'a> {
         self.report.router.remotes().map(|(_, remote)| remote)
     }
 }
 
-/// Runs all checks and returns the findings, the most severe first. Without a report (no daemon) only the host is
-/// checked.
+/// Runs all checks and returns the findings, the most severe first. Without a report (no daemon)
+/// only the host is checked.
 #[must_use]
 pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = daemon::check(report, facts);
     found.extend(host::check(report, facts));
 
     if let Some(report) = report {
-        let view = View::new(report, facts);
+        let view = CheckInput::new(report, facts);
         for check in [
             hosts::check,
             ring::check,
@@ -105,7 +106,8 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             dns_port::check,
         ] {
             found.extend(check(&view));
-            // If this host is shut out of the cluster, all later findings would follow from that, and give the wrong advice.
+            // If this host is shut out of the cluster, all later findings would follow from that,
+            // and give the wrong advice.
             if matches!(&report.cluster, Some(cluster) if cluster.shut_out.is_some()) {
                 break;
             }
@@ -117,8 +119,9 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     found
 }
 
-/// Returns the problems and warnings that `weave status` shows: the [`findings`] that need neither a look at the host
-/// nor a second check. This way, `doctor` reports every problem that `status` shows.
+/// Returns the problems and warnings that `weave status` shows: the [`findings`] that need neither
+/// a look at the host nor a second check. This way, `doctor` reports every problem that `status`
+/// shows.
 #[must_use]
 pub fn problems(report: &Report) -> Vec<String> {
     lasting_findings(report, HostFacts::default())
@@ -126,7 +129,8 @@ pub fn problems(report: &Report) -> Vec<String> {
         .collect()
 }
 
-/// As [`problems`], each with its ID and its first remedy. `known` has the facts that the caller knows.
+/// As [`problems`], each with its ID and its first remedy. `known` has the facts that the caller
+/// knows.
 pub fn lasting(report: &Report, known: HostFacts) -> impl Iterator<Item = (&'static str, String)> {
     lasting_findings(report, known).map(|finding| match finding.run.first() {
         Some(remedy) => (

@@ -7,12 +7,12 @@ use weave_common::policy::MAX_COUNTED_RULES;
 use weave_common::{MAX_FLOOD_HOPS, MAX_MACS};
 use weave_names::names::{MAX_ENTRIES, MAX_PER_ORIGIN};
 
-use super::{Code, Finding, View};
+use super::{CheckInput, Finding, FindingCode};
 
 /// Use of a table from which it is reported.
 const WARNING_PERCENT: usize = 90;
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let report = view.report;
     let mut found = Vec::new();
 
@@ -133,7 +133,7 @@ fn near_limit(
     };
     let text = format!("{what} {state} their limit: {used} of {most}");
     Some(
-        Finding::warning(Code::LimitReached, text)
+        Finding::warning(FindingCode::LimitReached, text)
             .why(why)
             .run(remedy),
     )

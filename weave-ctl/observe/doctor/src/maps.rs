@@ -1,13 +1,13 @@
 //! Check for other programs that change the maps of the BPF programs.
 
-use super::{Code, Finding, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, list, seconds};
 
 /// Number of repairs that causes a warning.
 const MIN_REPAIRS: u64 = 3;
 /// Time in seconds without a repair after which the cause counts as gone.
 const RECENT: u64 = 10 * 60;
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let recent: Vec<_> = view
         .report
         .fast_datapath
@@ -33,7 +33,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let what = format!(
         "another program keeps changing weave's BPF maps: repaired {times} times, last {last} ago: {maps}"
     );
-    let finding = Finding::warning(Code::MapsChanged, what).why("traffic may be lost until an entry is repaired, which takes up to five seconds")
+    let finding = Finding::warning(FindingCode::MapsChanged, what).why("traffic may be lost until an entry is repaired, which takes up to five seconds")
     .run(
         "find the program that writes to /sys/fs/bpf/weave: another weave daemon, a script that runs bpftool, a clean-up job",
     );

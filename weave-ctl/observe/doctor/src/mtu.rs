@@ -6,9 +6,9 @@ use weave_api_types::OverlayInUse;
 use weave_common::IPV6_MIN_MTU;
 use weave_linux::bridge::WEAVE_NET_MTU;
 
-use super::{Code, Finding, View, list};
+use super::{CheckInput, Finding, FindingCode, list};
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let Some(fast) = &view.report.fast_datapath else {
         return found;
@@ -25,7 +25,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         };
         let name = view.names.display(&remote.name);
 
-        // Weave Net's default is not reported: hosts have it during a migration, and keep it for running containers.
+        // Weave Net's default is not reported: hosts have it during a migration, and keep it for
+        // running containers.
         if let Some(mtu) = remote
             .mtu
             .filter(|mtu| *mtu != ours && ours.min(*mtu) != WEAVE_NET_MTU)
@@ -33,7 +34,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             different.entry(mtu).or_default().push(name.clone());
         }
 
-        // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does no harm there.
+        // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does
+        // no harm there.
         if remote.overlay != OverlayInUse::Sleeve
             && let Some(mtu) = remote.path_mtu
             && ours + overhead > mtu
@@ -50,7 +52,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             "the overlay's MTU is {ours}; with {overhead} bytes of headers, it exceeds the path MTU of {mtu} to {}",
             list(&names)
         );
-        let finding = Finding::note(Code::MtuTooLarge, what)
+        let finding = Finding::note(FindingCode::MtuTooLarge, what)
             .why("larger packets to these hosts are rejected as too big, and the sender retries with smaller ones; or they are fragmented in userspace, which is slow")
             .run("raise the MTU of routers, tunnels and switches between the hosts, if it is smaller than that of the hosts");
         // A smaller MTU would remove the IPv6 addresses of containers.
@@ -71,7 +73,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             groups.collect::<Vec<_>>().join("; ")
         );
         found.push(
-            Finding::note(Code::MtuDiffers, what)
+            Finding::note(FindingCode::MtuDiffers, what)
                 .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and the sender retries with smaller ones")
                 .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(smallest))),
         );

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_api_types::Report;
 use weave_types::connection::ErrorKind;
 
-use super::{Code, Finding, Fix, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, Fix, list, seconds};
 
 /// Nicknames of all peers that the report mentions.
-pub(super) struct Names {
+pub(super) struct PeerNicknames {
     /// Nickname by peer name.
     nick: BTreeMap<String, String>,
     /// Peer names by nickname, for nicknames that several peers use.
     shared: BTreeMap<String, BTreeSet<String>>,
 }
 
-impl Names {
+impl PeerNicknames {
     pub(super) fn new(report: &Report) -> Self {
         let peers = report.router.peers.iter().map(|p| (&p.name, &p.nick_name));
         let owners = report
@@ -30,7 +30,8 @@ impl Names {
             .map(|(name, nick)| (name.clone(), nick.clone()))
             .collect();
 
-        // After a reboot, only the roster may know the nickname of an owner in the ring. The roster's other hosts are skipped, as they may have been replaced under the same nickname.
+        // After a reboot, only the roster may know the nickname of an owner in the ring. The
+        // roster's other hosts are skipped, as they may have been replaced under the same nickname.
         let entries = report.ipam.iter().flat_map(|ipam| &ipam.entries);
         let in_ring: BTreeSet<&String> = entries.map(|entry| &entry.peer).collect();
         for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
@@ -49,7 +50,8 @@ impl Names {
         Self { nick, shared }
     }
 
-    /// Returns the name to show: the nickname, with the peer name if several peers have that nickname.
+    /// Returns the name to show: the nickname, with the peer name if several peers have that
+    /// nickname.
     pub(super) fn display(&self, name: &str) -> String {
         match self.nick.get(name) {
             Some(nick) if self.shared.contains_key(nick) => format!("{nick} ({name})"),
@@ -78,7 +80,7 @@ impl Names {
     }
 }
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let router = &view.report.router;
     let mut found = Vec::new();
 
@@ -98,10 +100,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         }
 
         found.push(if collision.resolves_itself {
-            Finding::note(Code::NameCollision, what)
+            Finding::note(FindingCode::NameCollision, what)
                 .why("the hosts are clones of each other; nothing needs to be done")
         } else if view.report.cluster.is_some() {
-            Finding::problem(Code::NameCollision, what)
+            Finding::problem(FindingCode::NameCollision, what)
                 .why("two hosts with one key disconnect each other; this finding stays for ten minutes after the last collision")
                 .run("weave hosts, on both, says which one is the clone")
         } else {
@@ -132,7 +134,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 
         let names = list(&names.iter().cloned().collect::<Vec<_>>());
         let what = format!("the nickname {nick} belongs to {count} peers: {names}");
-        let finding = Finding::warning(Code::DuplicateNickname, what);
+        let finding = Finding::warning(FindingCode::DuplicateNickname, what);
 
         found.push(match view.report.cluster {
             Some(_) => finding
@@ -156,7 +158,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for (id, peers) in ids.into_iter().filter(|(_, peers)| peers.len() > 1) {
         let what = format!("{} have the same short ID {id}", list(&peers));
         found.push(
-            Finding::warning(Code::ShortIdConflict, what)
+            Finding::warning(FindingCode::ShortIdConflict, what)
                 .why("traffic on the fast path may reach the wrong host")
                 .run("wait a few seconds until one of them chooses another ID; if the conflict persists, restart one of them")
                 .temporary(),
@@ -167,7 +169,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn name_collision(what: String) -> Finding {
-    Finding::problem(Code::NameCollision, what)
+    Finding::problem(FindingCode::NameCollision, what)
         .why("two peers with the same name cannot connect to each other")
         .run("on one of the two hosts, which may be a clone of the other: weave reset --force && weave launch --name NEW_NAME --password-file FILE ...")
 }

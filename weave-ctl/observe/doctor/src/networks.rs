@@ -1,15 +1,16 @@
-//! Checks of named networks: conflicts after a partition, hosts that don't isolate them, and the pool.
+//! Checks of named networks: conflicts after a partition, hosts that don't isolate them, and the
+//! pool.
 
 use weave_api_types::Report;
 use weave_api_types::network::{NamedNetwork, NetworkState};
 use weave_types::address::Cidr;
 
-use super::{Code, Finding, View, list};
+use super::{CheckInput, Finding, FindingCode, list};
 
 /// Use of the pool from which it is reported, in percent.
 const NEARLY_FULL: u8 = 90;
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let networks = &view.report.networks;
     if networks.is_empty() {
         return Vec::new();
@@ -24,7 +25,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
+fn conflict(view: &CheckInput<'_>, network: &NamedNetwork) -> Option<Finding> {
     let NamedNetwork { name, subnet, .. } = network;
     let mut finding = match network.state {
         NetworkState::Active => return None,
@@ -32,7 +33,7 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
             let what = format!(
                 "the network {name} ({subnet}) is superseded by an older one with the same name"
             );
-            Finding::problem(Code::NetworkSuperseded, what).why(
+            Finding::problem(FindingCode::NetworkSuperseded, what).why(
                 "both were created while their hosts did not answer each other; the containers of one don't reach those of the other",
             )
         }
@@ -40,7 +41,7 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
             let what = format!(
                 "the network {name} ({subnet}) is blocked, because it overlaps an older one"
             );
-            Finding::problem(Code::NetworkBlocked, what).why(
+            Finding::problem(FindingCode::NetworkBlocked, what).why(
                 "both were created while their hosts did not answer each other; its containers are cut off, so that the two don't mix",
             )
         }
@@ -64,7 +65,7 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
     Some(finding.run(again).about([subnet]))
 }
 
-fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
+fn weave_net_hosts(view: &CheckInput<'_>) -> Option<Finding> {
     let names: Vec<_> = view
         .remotes()
         .filter(|remote| remote.implementation.is_none())
@@ -78,7 +79,7 @@ fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
         "these hosts run Weave Net, which doesn't isolate named networks: {}",
         list(&names)
     );
-    let finding = Finding::warning(Code::NetworksNotEnforced, what).why(
+    let finding = Finding::warning(FindingCode::NetworksNotEnforced, what).why(
         "a container there is on a named network as soon as it gets or forges one of its addresses",
     );
     Some(finding.run("migrate these hosts: see docs/guides/migrating.md"))
@@ -97,7 +98,7 @@ fn pool(report: &Report) -> Option<Finding> {
             "this host's default subnet {} is in the half of the range that named networks use",
             ipam.default_subnet
         );
-        let finding = Finding::problem(Code::PoolDiffers, what)
+        let finding = Finding::problem(FindingCode::PoolDiffers, what)
             .why("the default network and named networks need separate addresses");
         return Some(finding.run(
             "give all hosts the same ipalloc-default-subnet: see docs/reference/networks.md",
@@ -109,7 +110,7 @@ fn pool(report: &Report) -> Option<Finding> {
     }
 
     let what = format!("the pool of named networks, {pool}, is {percent} % full");
-    let finding = Finding::warning(Code::PoolNearlyFull, what)
+    let finding = Finding::warning(FindingCode::PoolNearlyFull, what)
         .why("when it is full, no network can be created");
     Some(finding.run("remove unused networks: see 'weave network ls' and 'weave network rm'"))
 }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::fastdp::{FastDatapath, UNCHECKED};
-use weave_api_types::{OverlayInUse, Remote};
+use weave_api_types::{OverlayInUse, RemotePeerStatus};
 use weave_types::fallback::Fallback;
 
 use super::connections::allow_udp;
-use super::{Code, Finding, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, list, seconds};
 
 /// Time in seconds during which a new connection may still change its overlay.
 const MIN_AGE: u64 = 5;
@@ -22,7 +22,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
 
     if !fast.program.loaded {
         found.push(
-            Finding::warning(Code::OvsWithoutBpf, UNCHECKED)
+            Finding::warning(FindingCode::OvsWithoutBpf, UNCHECKED)
                 .why("Open vSwitch only forwards; source validation and policy need BPF, and 'weave status' shows why it is missing")
                 .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/reference/ovs.md"),
         );
@@ -31,7 +31,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     if let Some(why) = &ovs.problem {
         found.push(
             Finding::problem(
-                Code::OvsFlowsFailing,
+                FindingCode::OvsFlowsFailing,
                 format!("Open vSwitch refuses flows: {why}"),
             )
             .why("traffic to other hosts is slow or lost")
@@ -45,7 +45,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
         let most = ovs.max_flows;
         let fill = format!("Open vSwitch has {flows} of at most {most} flows");
         found.push(
-            Finding::warning(Code::OvsFlowsFull, fill)
+            Finding::warning(FindingCode::OvsFlowsFull, fill)
                 .why("traffic without a flow goes through userspace, which is much slower")
                 .run(format!("ovs-dpctl dump-flows {}", ovs.datapath)),
         );
@@ -54,7 +54,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     found
 }
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let report = view.report;
     found.extend(report.fast_datapath.iter().flat_map(open_vswitch));
@@ -65,17 +65,17 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         .filter(|fast| !fast.is_available());
     match missing {
         Some(fast) if fast.is_disabled => found.push(
-            Finding::note(Code::FastPathOff, "this host was launched with --no-fastdp").why(
+            Finding::note(FindingCode::FastPathOff, "this host was launched with --no-fastdp").why(
                 "its traffic goes through userspace, which is slower; without a network policy, its \
                      containers can use each other's addresses",
             ),
         ),
         Some(_) if view.facts.is_unprivileged => {
-            found.push(Finding::note(Code::NoFastPath, weave_linux::unprivileged::NO_BPF))
+            found.push(Finding::note(FindingCode::NoFastPath, weave_linux::unprivileged::NO_BPF))
         }
         Some(fast) => found.push(
             Finding::warning(
-                Code::NoFastPath,
+                FindingCode::NoFastPath,
                 format!("this host has no fast path: {}", fast.program.version),
             )
             .why(
@@ -94,7 +94,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     {
         let what = format!("this host cannot use the fallback overlay, sleeve: {why}");
         found.push(
-            Finding::warning(Code::NoSleeve, what)
+            Finding::warning(FindingCode::NoSleeve, what)
                 .why("peers that the fast path cannot reach are disconnected")
                 .run("fix the error above, then: weave restart"),
         );
@@ -133,7 +133,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 
         found.push(
             Finding::warning(
-                Code::OverTcp,
+                FindingCode::OverTcp,
                 format!(
                     "UDP does not reach {}, so traffic goes over TCP",
                     list(&names)
@@ -162,7 +162,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         return found;
     }
 
-    let mut stuck: BTreeMap<&Fallback, Vec<&Remote>> = BTreeMap::new();
+    let mut stuck: BTreeMap<&Fallback, Vec<&RemotePeerStatus>> = BTreeMap::new();
     for remote in view.remotes() {
         // TCP and relays have findings of their own.
         let is_direct_udp = !remote.is_over_tcp && remote.relay.is_none();
@@ -184,7 +184,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding {
+fn on_sleeve(view: &CheckInput<'_>, reason: &Fallback, remotes: &[&RemotePeerStatus]) -> Finding {
     let names: Vec<_> = remotes
         .iter()
         .map(|remote| {
@@ -199,18 +199,18 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
         reason,
         Fallback::CannotEncrypt { .. } | Fallback::CannotCheckAddresses | Fallback::NotOffered
     ) {
-        return Finding::note(Code::OnSleeve, what)
+        return Finding::note(FindingCode::OnSleeve, what)
             .shared_cause(reason.to_string())
             .why("the options or kernels of the two hosts allow no fast path between them");
     }
 
     if matches!(reason, Fallback::Outranked | Fallback::TooNarrow { .. }) {
-        return Finding::note(Code::OnSleeve, what)
+        return Finding::note(FindingCode::OnSleeve, what)
             .why("the fast path works, but sleeve has the better path")
             .run("weave status paths");
     }
 
-    let finding = Finding::warning(Code::StuckOnSleeve, what)
+    let finding = Finding::warning(FindingCode::StuckOnSleeve, what)
         .why("traffic to these peers goes through userspace, which is much slower, until weave finds that the fast path works");
     let recent = remotes
         .iter()

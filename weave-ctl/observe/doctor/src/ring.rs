@@ -1,5 +1,5 @@
-//! Checks of the address ring (the table of which peer owns which addresses): conflicts, unreachable owners, and a
-//! first division of the range that is still pending.
+//! Checks of the address ring (the table of which peer owns which addresses): conflicts,
+//! unreachable owners, and a first division of the range that is still pending.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use weave_api_types::hosts::Role;
 use weave_api_types::{Ipam, Paxos};
 use weave_ipam::operations::EXPOSE;
 
-use super::{Code, Finding, Fix, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, Fix, list, seconds};
 
 /// Advice for a host that should be reachable.
 const BRING_BACK: &str = "if weave runs there, allow TCP connections to it in the firewalls, or give its new address to 'weave connect'";
@@ -16,12 +16,13 @@ const BRING_BACK: &str = "if weave runs there, allow TCP connections to it in th
 /// First advice for a host without any connection, which may itself be at fault.
 pub(super) const CHECK_THIS_HOST: &str = "check this host first: its network and firewall, 'host' and 'port' in 'weave options', and the errors in 'weave status connections'";
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
         conflicts(view, ipam, &mut found);
         lost_addresses(view, ipam, &mut found);
-        // Without a lease this host's ring may be outdated, and the finding about the lease says what to do.
+        // Without a lease this host's ring may be outdated, and the finding about the lease says
+        // what to do.
         if !ipam.withheld {
             unreachable_owners(view, ipam, &mut found);
         }
@@ -30,13 +31,13 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
+fn conflicts(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     let adopt = ring_to_adopt(view, ipam);
     for conflict in &ipam.conflicts {
         let nick = view.names.or_display(&conflict.nickname, &conflict.peer);
         let time = seconds(conflict.since_seconds);
         let what = format!("with {nick} for {time}: {}", conflict.text);
-        let finding = Finding::problem(Code::RingConflict, what)
+        let finding = Finding::problem(FindingCode::RingConflict, what)
             .about([&conflict.peer])
             .why(
                 "the two sides allocate addresses independently, so two containers may get the same address",
@@ -67,10 +68,11 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 }
 
 /// Reports addresses that another peer took over while this host was away.
-fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
+fn lost_addresses(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     for lost in &ipam.lost {
         let address = &lost.address;
-        // Docker's plugin records an address as its own owner, so look up the container that has it.
+        // Docker's plugin records an address as its own owner, so look up the container that has
+        // it.
         let holder = address
             .parse()
             .ok()
@@ -88,11 +90,12 @@ fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             }
         };
 
-        let mut finding = Finding::problem(Code::AddressLost, what).why(if lost.is_disconnected {
-            "the address was given away while this ephemeral host was absent"
-        } else {
-            "two containers have the same address"
-        });
+        let mut finding =
+            Finding::problem(FindingCode::AddressLost, what).why(if lost.is_disconnected {
+                "the address was given away while this ephemeral host was absent"
+            } else {
+                "two containers have the same address"
+            });
         if !ipam.conflicts.is_empty() {
             finding = finding.run("fix the finding 'ring-conflict' first");
         }
@@ -109,8 +112,9 @@ fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     }
 }
 
-impl View<'_> {
-    /// Returns the step that removes a host for good. That leads to duplicate addresses if it still runs.
+impl CheckInput<'_> {
+    /// Returns the step that removes a host for good. That leads to duplicate addresses if it still
+    /// runs.
     pub(super) fn removal(&self, peer: &str) -> String {
         let name = self.names.argument(peer);
         let Some(cluster) = &self.report.cluster else {
@@ -158,9 +162,10 @@ impl View<'_> {
     }
 }
 
-/// Returns the peer whose ring this host should adopt, if any. The side with fewer peers adopts the other ring. In a
-/// tie, this host adopts if the other peer has the lower name, or runs Weave Net, which cannot adopt a ring.
-fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
+/// Returns the peer whose ring this host should adopt, if any. The side with fewer peers adopts the
+/// other ring. In a tie, this host adopts if the other peer has the lower name, or runs Weave Net,
+/// which cannot adopt a ring.
+fn ring_to_adopt<'a>(view: &CheckInput<'_>, ipam: &'a Ipam) -> Option<&'a str> {
     let conflicting: BTreeSet<&str> = ipam
         .conflicts
         .iter()
@@ -179,7 +184,7 @@ fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
     this_side_yields.then_some(first)
 }
 
-fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
+fn unreachable_owners(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     let mut unreachable: BTreeMap<&str, (u64, Option<u64>)> = BTreeMap::new();
     for entry in ipam.entries.iter().filter(|entry| !entry.is_known_peer) {
         let (size, since) = unreachable.entry(&entry.peer).or_default();
@@ -198,7 +203,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             view.list_peers(revoked)
         );
         found.push(
-            Finding::note(Code::OwnerRemoved, what)
+            Finding::note(FindingCode::OwnerRemoved, what)
                 .why("they are taken over about 15 s after all other hosts are reachable at the same time")
                 .run("if another host is gone for good: weave revoke NAME"),
         );
@@ -208,7 +213,11 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         let what = format!("ephemeral hosts are absent: {}", view.list_peers(ephemeral));
         let why = "the admin that has invited them removes them when their absence has lasted long enough";
         let run = "if that admin is gone for good, revoke it: weave revoke NAME";
-        found.push(Finding::note(Code::OwnerRemoved, what).why(why).run(run));
+        found.push(
+            Finding::note(FindingCode::OwnerRemoved, what)
+                .why(why)
+                .run(run),
+        );
     }
 
     if unreachable.is_empty() {
@@ -220,7 +229,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     if unreachable.len() == owner_count(ipam) {
         let names = view.list_peers(unreachable.keys().copied());
         let what = format!("all addresses belong to peers that cannot be reached: {names}");
-        let mut finding = Finding::problem(Code::AllOwnersUnreachable, what)
+        let mut finding = Finding::problem(FindingCode::AllOwnersUnreachable, what)
             .why("no addresses can be allocated on this host");
         let connect = "weave connect ADDRESS, if one of them is running";
         if is_isolated {
@@ -239,7 +248,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     if is_isolated {
         let names = view.list_peers(unreachable.keys().copied());
         let what = format!("this host has no connection, and so reaches none of {names}");
-        let mut finding = Finding::problem(Code::OwnerUnreachable, what)
+        let mut finding = Finding::problem(FindingCode::OwnerUnreachable, what)
             .about(unreachable.keys())
             .why("they may be running: the fault can be on this host, and hosts behind NAT may need one with an open port to find each other, or to relay")
             .run(CHECK_THIS_HOST)
@@ -263,7 +272,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         );
 
         found.push(
-            Finding::warning(Code::OwnerUnreachable, what)
+            Finding::warning(FindingCode::OwnerUnreachable, what)
                 .about([name])
                 .why("other hosts cannot use these addresses until the peer returns or is removed")
                 .run(format!(
@@ -290,18 +299,19 @@ fn consensus(paxos: &Paxos) -> Finding {
     let undivided = "the address range is not divided yet";
     let finding = if !paxos.elector {
         let what = format!("{undivided}, and this host cannot divide it because it is an observer");
-        Finding::warning(Code::NoRing, what)
+        Finding::warning(FindingCode::NoRing, what)
             .why("no addresses can be allocated on any host")
             .run("connect this host to one that was launched without --ipalloc-init observer")
     } else if known < quorum {
         let what = format!("{undivided}: {quorum} peers must agree, and {known} are known");
-        Finding::problem(Code::NoQuorum, what)
+        Finding::problem(FindingCode::NoQuorum, what)
             .why("no addresses can be allocated until enough peers are connected")
             .run("start or connect the missing peers (weave status connections shows why a connection fails)")
             .run("or, if the cluster is smaller: weave options set --ipalloc-init consensus=COUNT, with the real number of hosts")
     } else {
         let what = format!("{known} peers are negotiating how to divide the address range");
-        Finding::note(Code::Voting, what).why("no addresses can be allocated until they agree")
+        Finding::note(FindingCode::Voting, what)
+            .why("no addresses can be allocated until they agree")
     };
 
     finding.temporary()

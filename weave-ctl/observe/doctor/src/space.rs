@@ -3,12 +3,12 @@
 use weave_api_types::Ipam;
 use weave_types::address::Cidr;
 
-use super::{Code, Finding, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, list, seconds};
 
 /// Time in seconds that requests may wait before they are reported.
 const MAX_WAIT: u64 = 5;
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
         pending(ipam, &mut found);
@@ -18,7 +18,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-fn quota(view: &View<'_>, ipam: &Ipam) -> Option<Finding> {
+fn quota(view: &CheckInput<'_>, ipam: &Ipam) -> Option<Finding> {
     if ipam.quota_reached.is_empty() {
         return None;
     }
@@ -28,7 +28,7 @@ fn quota(view: &View<'_>, ipam: &Ipam) -> Option<Finding> {
         "this host has used up its share of {}",
         list(&ipam.quota_reached)
     );
-    let finding = Finding::problem(Code::QuotaReached, what)
+    let finding = Finding::problem(FindingCode::QuotaReached, what)
         .why("a member gets at most half of the addresses, so its new containers get none")
         .run(format!("on an admin: weave grant {host} --no-quota"))
         .run("or run further containers on other hosts");
@@ -59,7 +59,7 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
     let what = format!("{waiting} requests have been waiting{age}: {}", list(&who));
 
     found.push(
-        Finding::problem(Code::AllocationPending, what)
+        Finding::problem(FindingCode::AllocationPending, what)
             .why("the containers start without an address, or not at all")
             .run("fix the other findings first: unreachable owners, conflicts, or a full range")
             .run("if a specific address is requested, its owner must be reachable: see 'weave status ipam'")
@@ -76,14 +76,14 @@ fn reachable_free(ipam: &Ipam) -> Option<u64> {
         .sum()
 }
 
-/// Free and total number of addresses in the default subnet, without its first and last address, which are never
-/// allocated.
+/// Free and total number of addresses in the default subnet, without its first and last address,
+/// which are never allocated.
 fn default_subnet(ipam: &Ipam) -> Option<(u64, u64)> {
     let subnet: Cidr = ipam.default_subnet.parse().ok()?;
     Some((ipam.default_subnet_free?, subnet.host_range().size().into()))
 }
 
-fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
+fn free_space(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     if ipam.withheld {
         return;
     }
@@ -114,8 +114,8 @@ fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     };
     let what = format!("{free} of {total} addresses{scope} are free on reachable hosts");
     let finding = match free {
-        0 => Finding::problem(Code::SpaceExhausted, what),
-        _ => Finding::warning(Code::SpaceNearlyExhausted, what),
+        0 => Finding::problem(FindingCode::SpaceExhausted, what),
+        _ => Finding::warning(FindingCode::SpaceNearlyExhausted, what),
     };
 
     found.push(

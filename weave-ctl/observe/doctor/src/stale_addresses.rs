@@ -1,9 +1,10 @@
-//! Check for a container that still uses the former address of a service, because it has looked the name up only once.
+//! Check for a container that still uses the former address of a service, because it has looked the
+//! name up only once.
 
 use weave_api_types::Dns;
 
 use super::containers::RECENT;
-use super::{Code, Finding, View, seconds};
+use super::{CheckInput, Finding, FindingCode, seconds};
 use crate::facts::FailedAttempt;
 
 /// Time after a name has moved in which any client may still use its old address, in seconds.
@@ -11,7 +12,7 @@ const GRACE: i64 = 5;
 /// Maximum number of findings. A scanner tries every address.
 const MAX_FINDINGS: usize = 10;
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let Some(dns) = &view.report.dns else {
         return Vec::new();
     };
@@ -53,7 +54,7 @@ fn explain(attempt: &FailedAttempt, dns: &Dns) -> Option<Finding> {
     let finding = if entries.is_empty() {
         let what =
             format!("{container} has tried to reach {address} {ago} ago, which no container has");
-        Finding::note(Code::StaleAddress, what).run(format!(
+        Finding::note(FindingCode::StaleAddress, what).run(format!(
             "if a service has had that address: docker restart {container}"
         ))
     } else {
@@ -73,7 +74,7 @@ fn explain(attempt: &FailedAttempt, dns: &Dns) -> Option<Finding> {
         let what = format!(
             "{container} has tried to reach {server} at its former address {address}, the last time {ago} ago"
         );
-        Finding::warning(Code::StaleAddress, what).run(format!("docker restart {container}"))
+        Finding::warning(FindingCode::StaleAddress, what).run(format!("docker restart {container}"))
     };
 
     Some(

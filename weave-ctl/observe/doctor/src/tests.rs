@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 
 use weave_types::fallback::{Fallback, HeartbeatProblem};
 
-use super::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
+use super::facts::{
+    BridgeFacts, ControlResponse, CutOff, DataFileState, DiskSpace, PortRules, PortUser,
+};
 use super::text::{self, Colour};
 use super::*;
 
@@ -84,14 +86,14 @@ fn host() -> HostFacts {
         lock_holder: Some(4711),
         kernel: Some((6, 18)),
         bridge_name: "weave".to_owned(),
-        bridge: Some(Bridge {
+        bridge: Some(BridgeFacts {
             up: true,
             ports: ["vxlan-6784", "vethwe-sleeve", "vethwepl12"]
                 .map(str::to_owned)
                 .into(),
             without_program: Vec::new(),
         }),
-        disk: Some(Disk {
+        disk: Some(DiskSpace {
             path: "/var/lib/weave".to_owned(),
             free: 1 << 30,
             total: 2 << 30,
@@ -100,8 +102,8 @@ fn host() -> HostFacts {
     }
 }
 
-/// Findings for the healthy report after changes at the given JSON pointers, such as `/Router/Targets`. The last key
-/// of a pointer may be new.
+/// Findings for the healthy report after changes at the given JSON pointers, such as
+/// `/Router/Targets`. The last key of a pointer may be new.
 fn with(changes: &[(&str, Value)], facts: &HostFacts) -> Vec<Finding> {
     let mut report = healthy();
     for (place, value) in changes {
@@ -346,7 +348,9 @@ fn an_mtu_caused_by_weave_net_2_is_not_reported() {
     for changes in [[here(1416), there(1376)], [here(1376), there(1416)]] {
         let found = with(&changes, &host());
         assert!(
-            found.iter().all(|finding| finding.id != Code::MtuDiffers),
+            found
+                .iter()
+                .all(|finding| finding.id != FindingCode::MtuDiffers),
             "{found:?}"
         );
     }
@@ -397,9 +401,9 @@ fn each_fault_of_the_host_gives_its_finding() {
 #[test]
 fn without_a_daemon_the_host_is_still_checked() {
     let stopped = || HostFacts {
-        answer: Answer::NoConnection("connection refused".to_owned()),
+        answer: ControlResponse::NoConnection("connection refused".to_owned()),
         lock_holder: None,
-        data: Data::Good,
+        data: DataFileState::Good,
         ..host()
     };
     let found = findings(None, &stopped());
@@ -411,7 +415,7 @@ fn without_a_daemon_the_host_is_still_checked() {
     );
 
     let fresh = HostFacts {
-        data: Data::Absent,
+        data: DataFileState::Absent,
         bridge: None,
         ..stopped()
     };
@@ -424,7 +428,7 @@ fn without_a_daemon_the_host_is_still_checked() {
 
     let all = HostFacts {
         last_error: Some("FATA: it hurts".to_owned()),
-        data: Data::Bad("weave.redb is damaged".to_owned()),
+        data: DataFileState::Bad("weave.redb is damaged".to_owned()),
         kernel: Some((4, 19)),
         no_bpffs: Some("/sys/fs/bpf/weave".to_owned()),
         no_tun: true,
@@ -453,7 +457,7 @@ fn without_a_daemon_the_host_is_still_checked() {
     );
 
     let silent = HostFacts {
-        answer: Answer::Timeout,
+        answer: ControlResponse::Timeout,
         ..host()
     };
     only(
@@ -475,7 +479,7 @@ fn without_a_daemon_the_host_is_still_checked() {
     );
 
     let foreign = HostFacts {
-        answer: Answer::Other("no report".to_owned()),
+        answer: ControlResponse::Other("no report".to_owned()),
         ..host()
     };
     only(
@@ -553,7 +557,8 @@ fn commands_avoid_ambiguous_nicknames() {
     );
 }
 
-/// Returns the change that makes this host's ring conflict with those of these peers, given by name and nickname.
+/// Returns the change that makes this host's ring conflict with those of these peers, given by name
+/// and nickname.
 fn conflict(peers: &[(&str, &str)]) -> (&'static str, Value) {
     let all: Vec<Value> = peers
         .iter()
@@ -686,7 +691,7 @@ fn lost_peers_are_reported_with_their_addresses() {
     let found = with(&[("/Router/Connections", json!([lost.clone()]))], &host());
     let lost_peers = found
         .iter()
-        .find(|finding| finding.id == Code::PeersLost)
+        .find(|finding| finding.id == FindingCode::PeersLost)
         .unwrap();
     assert!(
         lost_peers
@@ -714,11 +719,11 @@ fn targets_are_found_by_name_address_and_port() {
     facts
         .resolved
         .insert("host3".to_owned(), vec!["172.30.0.3".parse().unwrap()]);
-    let mut view = View {
+    let mut view = CheckInput {
         roles: Default::default(),
         report: &report,
         facts: &facts,
-        names: Names::new(&report),
+        names: PeerNicknames::new(&report),
     };
 
     assert_eq!(view.target("172.30.0.2:6783").unwrap(), "172.30.0.2");
@@ -864,7 +869,7 @@ fn named_networks_are_checked() {
 #[test]
 fn every_code_is_documented_and_does_not_follow_from_itself() {
     let guide = include_str!("../../../../docs/reference/repair.md");
-    let all = <Code as strum::VariantArray>::VARIANTS;
+    let all = <FindingCode as strum::VariantArray>::VARIANTS;
     let missing: Vec<_> = all
         .iter()
         .filter(|code| !guide.contains(&format!("`{code}`")))
@@ -916,8 +921,8 @@ fn all_differing_mtus_are_one_finding() {
 #[test]
 fn data_of_another_version_cannot_be_resumed() {
     let facts = HostFacts {
-        data: Data::Incompatible("too old".to_owned()),
-        answer: Answer::NoConnection(String::new()),
+        data: DataFileState::Incompatible("too old".to_owned()),
+        answer: ControlResponse::NoConnection(String::new()),
         lock_holder: None,
         ..host()
     };
@@ -942,7 +947,7 @@ fn an_isolated_host_suspects_itself_first() {
     ];
 
     let found = with(&changes, &host());
-    for code in [Code::OwnerUnreachable, Code::PeersLost] {
+    for code in [FindingCode::OwnerUnreachable, FindingCode::PeersLost] {
         let finding = found.iter().find(|finding| finding.id == code).unwrap();
         assert_eq!(finding.severity, Severity::Problem);
         assert_eq!(finding.run[0], ring::CHECK_THIS_HOST);
@@ -970,9 +975,9 @@ fn nobody_is_asked_to_bring_back_a_revoked_or_ephemeral_host() {
 
         let found = with(&changes, &host());
         let has = |code| found.iter().any(|finding| finding.id == code);
-        assert!(has(Code::OwnerRemoved), "{found:?}");
+        assert!(has(FindingCode::OwnerRemoved), "{found:?}");
         assert!(
-            !has(Code::OwnerUnreachable) && !has(Code::PeersLost),
+            !has(FindingCode::OwnerUnreachable) && !has(FindingCode::PeersLost),
             "{found:?}"
         );
     }
@@ -981,9 +986,9 @@ fn nobody_is_asked_to_bring_back_a_revoked_or_ephemeral_host() {
 #[test]
 fn addresses_of_a_revoked_host_count_as_free_unless_none_is_left() {
     for (role, free, expected) in [
-        ("member", 50, Some(Code::SpaceNearlyExhausted)),
+        ("member", 50, Some(FindingCode::SpaceNearlyExhausted)),
         ("revoked", 50, None),
-        ("revoked", 0, Some(Code::SpaceExhausted)),
+        ("revoked", 0, Some(FindingCode::SpaceExhausted)),
     ] {
         let two = json!({"NickName": "two", "Name": TWO, "Key": "", "Role": role, "Addresses": []});
         let cluster =
@@ -998,8 +1003,13 @@ fn addresses_of_a_revoked_host_count_as_free_unless_none_is_left() {
         let mut codes = with(&changes, &host())
             .into_iter()
             .map(|finding| finding.id);
-        let found =
-            codes.find(|code| [Code::SpaceNearlyExhausted, Code::SpaceExhausted].contains(code));
+        let found = codes.find(|code| {
+            [
+                FindingCode::SpaceNearlyExhausted,
+                FindingCode::SpaceExhausted,
+            ]
+            .contains(code)
+        });
         assert_eq!(found, expected, "{role}, {free}");
     }
 }
@@ -1015,7 +1025,7 @@ fn a_grant_is_not_the_first_advice_while_a_revoked_host_has_addresses() {
         let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two], "Refused": [refused]});
 
         let mut facts = host();
-        let holder = facts::Holder {
+        let holder = facts::AddressHolderFacts {
             name: "web".to_owned(),
             needs_restart: true,
         };
@@ -1028,7 +1038,7 @@ fn a_grant_is_not_the_first_advice_while_a_revoked_host_has_addresses() {
         let found = with(&changes, &facts);
         let finding = found
             .iter()
-            .find(|finding| finding.id == Code::NoGrant)
+            .find(|finding| finding.id == FindingCode::NoGrant)
             .unwrap();
         assert_eq!(finding.run[0], expected);
     }
@@ -1044,7 +1054,7 @@ fn an_absent_admin_is_reported_with_the_hosts_that_have_leases_from_it() {
         let found = with(&[("/Cluster", cluster)], &host());
         let names_lessee = found
             .iter()
-            .any(|finding| finding.id == Code::NoLease && finding.what.ends_with("job"));
+            .any(|finding| finding.id == FindingCode::NoLease && finding.what.ends_with("job"));
         assert_eq!(names_lessee, is_reported, "{found:?}");
     }
 }
@@ -1057,7 +1067,7 @@ fn losing_the_only_target_is_a_problem() {
         let found = with(&[("/Router/Connections", json!([failed]))], &host());
         let target = found
             .iter()
-            .find(|finding| finding.id == Code::TargetUnreachable);
+            .find(|finding| finding.id == FindingCode::TargetUnreachable);
         assert_eq!(target.unwrap().severity, severity);
     }
 }

@@ -12,7 +12,8 @@ pub enum Colour {
 }
 
 impl Colour {
-    /// Applies the colour rule of all commands: problems are red, warnings are yellow, and everything else is plain.
+    /// Applies the colour rule of all commands: problems are red, warnings are yellow, and
+    /// everything else is plain.
     #[must_use]
     pub fn paint(self, severity: Severity, text: &str) -> String {
         let code = match (self, severity) {
@@ -123,8 +124,8 @@ fn summary(findings: &[Finding]) -> String {
     }
 }
 
-/// Formats the findings as a JSON object for scripts. `fixed` lists the repairs of `--fix`. Existing keys never change;
-/// new ones may be added.
+/// Formats the findings as a JSON object for scripts. `fixed` lists the repairs of `--fix`.
+/// Existing keys never change; new ones may be added.
 ///
 /// # Errors
 /// None in practice, as the object has only strings and numbers.

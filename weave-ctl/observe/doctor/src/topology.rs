@@ -6,9 +6,9 @@ use weave_api_types::{Peer, State};
 use weave_types::fallback::Fallback;
 use weave_types::path_table::RelayReason;
 
-use super::{Code, Finding, View, list};
+use super::{CheckInput, Finding, FindingCode, list};
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     one_sided(view, &mut found);
     limit(view, &mut found);
@@ -17,7 +17,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-/// Returns whether a peer reports its connection to another as established; `None` if it reports no such connection.
+/// Returns whether a peer reports its connection to another as established; `None` if it reports no
+/// such connection.
 fn is_established(from: &Peer, to: &str) -> Option<bool> {
     let connection = from
         .connections
@@ -27,7 +28,7 @@ fn is_established(from: &Peer, to: &str) -> Option<bool> {
 }
 
 /// Reports connections that only one side has, or that only one side has established.
-fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
+fn one_sided(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
     let peers = &view.report.router.peers;
     let mut unconfirmed = Vec::new();
     let mut half_established = Vec::new();
@@ -59,7 +60,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
             list(&unconfirmed)
         );
         found.push(
-            Finding::warning(Code::OneSidedConnection, what)
+            Finding::warning(FindingCode::OneSidedConnection, what)
                 .why("such a connection carries no traffic; it has ended, or the other peer's report is late")
                 .run("if the finding persists: weave status connections, on both hosts")
                 .temporary(),
@@ -70,7 +71,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
         let links = list(&half_established);
         let what = format!("connections are established on one side only: {links}");
         found.push(
-            Finding::warning(Code::HalfEstablished, what)
+            Finding::warning(FindingCode::HalfEstablished, what)
                 .why("packets arrive in one direction only, so the connection carries no traffic")
                 .run(super::connections::allow_udp(view.report.router.port, []))
                 .temporary(),
@@ -78,7 +79,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
     }
 }
 
-fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
+fn limit(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
     let Some(process) = &view.report.process else {
         return;
     };
@@ -100,7 +101,7 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
     if limit > 0 && count >= limit {
         let what = format!("this host has {count} connections of at most {limit}");
         found.push(
-            Finding::warning(Code::ConnectionLimit, what)
+            Finding::warning(FindingCode::ConnectionLimit, what)
                 .why("no more peers can connect; traffic to other peers is relayed")
                 .run("weave options set --conn-limit COUNT (0 for no limit)"),
         );
@@ -118,7 +119,7 @@ fn relay_notes(relayed: Relayed, remedy: &str) -> Vec<Finding> {
             .map(|reason| format!(": {reason}"))
             .unwrap_or_default();
         let what = format!("traffic is relayed to {}{suffix}", list(&peers));
-        let note = Finding::note(Code::Relayed, what).run("weave status paths");
+        let note = Finding::note(FindingCode::Relayed, what).run("weave status paths");
         found.push(if reason == Some(RelayReason::DirectIsWorse) {
             note.why("weave has chosen the better path, and returns to the direct one when that improves")
         } else {
@@ -131,7 +132,7 @@ fn relay_notes(relayed: Relayed, remedy: &str) -> Vec<Finding> {
 }
 
 /// Reports neighbours whose frames go through another host.
-fn relayed_neighbours(view: &View<'_>, found: &mut Vec<Finding>) {
+fn relayed_neighbours(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
     let mut relayed = Relayed::new();
     for remote in view.remotes() {
         let Some(relay) = &remote.relay else { continue };
@@ -153,7 +154,7 @@ fn relayed_neighbours(view: &View<'_>, found: &mut Vec<Finding>) {
 }
 
 /// Reports peers to which this host has no direct connection.
-fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
+fn unconnected(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
     let router = &view.report.router;
     let neighbours: BTreeSet<&str> = view.remotes().map(|remote| remote.name.as_str()).collect();
     let via: BTreeMap<&str, &str> = router
@@ -208,7 +209,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     if !cut_off.is_empty() {
         let (peers, cut_off): (Vec<_>, Vec<_>) = cut_off.into_iter().unzip();
         found.push(
-            Finding::problem(Code::NoRoute, format!("no route to {}", list(&cut_off)))
+            Finding::problem(FindingCode::NoRoute, format!("no route to {}", list(&cut_off)))
                 .about(peers)
                 .why("containers of this host cannot reach containers on those hosts")
                 .run("weave status connections, on both sides, shows why a connection is not established")
@@ -226,7 +227,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         let seen = list(&seen);
         found.push(
             Finding::note(
-                Code::BehindNat,
+                FindingCode::BehindNat,
                 format!("this host is behind NAT: its neighbours see it at {seen}"),
             )
             .why(if router.encryption {
@@ -248,7 +249,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     if router.peer_discovery && !relayed.is_empty() {
         found.push(
             Finding::warning(
-                Code::PartialMesh,
+                FindingCode::PartialMesh,
                 format!("not directly connected to {}", list(&relayed)),
             )
             .why("traffic is relayed by another host, which is slower")
@@ -262,9 +263,9 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     }
 }
 
-/// Returns the error of the last attempt to reach a peer. Attempts have an address but no peer name, so they are
-/// matched against the addresses at which other peers are connected to that peer.
-fn error_to(view: &View<'_>, name: &str) -> Option<String> {
+/// Returns the error of the last attempt to reach a peer. Attempts have an address but no peer
+/// name, so they are matched against the addresses at which other peers are connected to that peer.
+fn error_to(view: &CheckInput<'_>, name: &str) -> Option<String> {
     let router = &view.report.router;
     let known: BTreeSet<String> = router
         .peers

@@ -1,15 +1,15 @@
 //! Checks of traffic that does not arrive, or arrives where it should not.
 
 use weave_api_types::service::ServiceStatus;
-use weave_api_types::{Notice, RisingDrops, Unallowed};
+use weave_api_types::{Notice, RisingDrops, UnallowedAddress};
 use weave_common::Counters;
 use weave_types::address::IpNetwork;
 
 use super::containers::RECENT;
 use super::hosts::RESTART_EARLIER_CONTAINERS;
-use super::{Code, Finding, View, list, seconds};
+use super::{CheckInput, Finding, FindingCode, list, seconds};
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let report = view.report;
     let services = report.services.iter().flat_map(failing_service);
     let drops = report.rising_drops.iter().filter_map(dropped);
@@ -29,7 +29,7 @@ fn failing_service(service: &ServiceStatus) -> impl Iterator<Item = Finding> {
     let port = service.listen.trim_start_matches("*:");
 
     service.problems().map(move |problem| {
-        Finding::problem(Code::ServiceFailing, problem)
+        Finding::problem(FindingCode::ServiceFailing, problem)
             .why("clients of this service are refused, or reach only its other targets")
             .run(format!(
                 "start the target, or replace it: weave service bind {port} NAME:PORT"
@@ -40,7 +40,7 @@ fn failing_service(service: &ServiceStatus) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
+fn unallowed(view: &CheckInput<'_>, refused: &UnallowedAddress) -> Finding {
     let host = view.names.display(&refused.host);
     let address = refused.address;
     let ago = seconds(refused.seconds_ago);
@@ -50,7 +50,7 @@ fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
             "{host} has sent from {address}, the gateway of a network: such packets are dropped, the latest {ago} ago"
         );
 
-        return Finding::warning(Code::AddressRefused, what)
+        return Finding::warning(FindingCode::AddressRefused, what)
             .about([&refused.host])
             .why("each host is the gateway for its own containers, so that address never travels between hosts")
             .run(format!("on {host}, find the container that uses the address, and give it another one"));
@@ -65,7 +65,7 @@ fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
     let what = format!(
         "{host} may not use the address {address}{owner}: such packets are dropped, the latest {ago} ago"
     );
-    let finding = Finding::warning(Code::AddressRefused, what)
+    let finding = Finding::warning(FindingCode::AddressRefused, what)
         .about([&refused.host])
         .why("a host may use only its own part of the allocation range, and what an admin has granted it; other packets may be forged");
 
@@ -107,7 +107,7 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
         "spanning_tree" | "local_destination" => return None,
         // Senders find the speed and the MTU of a path by losing packets.
         "busy" | "path_mtu" | "special_rate" => {
-            return Some(Finding::note(Code::DropsRising, what));
+            return Some(Finding::note(FindingCode::DropsRising, what));
         }
         "spoofed_ip" | "spoofed_mac" | "bad_source_mac" | "router_advertisement" => {
             "find the container that sends from an address which it was not given: see docs/reference/isolation.md"
@@ -128,59 +128,59 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
         _ => "weave status connections, to see whether a peer is missing",
     };
 
-    let finding = Finding::warning(Code::DropsRising, what)
+    let finding = Finding::warning(FindingCode::DropsRising, what)
         .why("the traffic does not arrive, and its sender gets no error");
     Some(finding.run(step).run("weave options set --log-level=debug, after which 'weave logs' shows the packets that the fast path drops"))
 }
 
 fn noticed(notice: &Notice) -> Finding {
     match notice {
-        Notice::NotIsolated(text) => Finding::warning(Code::SubnetNotIsolated, text)
+        Notice::NotIsolated(text) => Finding::warning(FindingCode::SubnetNotIsolated, text)
             .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
             .run("use a named network: weave network create NAME")
             .run("or use a subnet outside the default subnet, or give all hosts a smaller --ipalloc-default-subnet: see docs/reference/isolation.md"),
-        Notice::NotInternal(text) => Finding::warning(Code::SubnetNotIsolated, text)
+        Notice::NotInternal(text) => Finding::warning(FindingCode::SubnetNotIsolated, text)
             .why("its containers have no default route, but with NET_RAW or NET_ADMIN they can send to the whole default network")
             .run("remove it, and use a named network: weave network create NAME --internal"),
-        Notice::Lost(item) => Finding::warning(Code::ConfigurationLost, format!("{item} was lost with this host's data"))
+        Notice::Lost(item) => Finding::warning(FindingCode::ConfigurationLost, format!("{item} was lost with this host's data"))
             .why("the data file was missing, or is an older backup, and no other host keeps a copy")
             .run("add it again with 'weave service', 'weave dns-add' or 'weave expose'")
             .run("or, with a backup that has it: weave stop; weave restore FILE")
             .run("if it is no longer needed: weave restart"),
-        Notice::DockerNetwork(text) => Finding::warning(Code::DockerNetwork, text)
+        Notice::DockerNetwork(text) => Finding::warning(FindingCode::DockerNetwork, text)
             .why("containers with --net=weave may not reach those of other hosts")
             .run("if the network exists, stop its containers and run 'docker network rm weave'; the daemon creates it again"),
-        Notice::FaultyNetwork(text) => Finding::warning(Code::DockerNetwork, text)
+        Notice::FaultyNetwork(text) => Finding::warning(FindingCode::DockerNetwork, text)
             .run("do what that error says; if it names no remedy, remove the network with 'docker compose down' or 'docker network rm'")
             .run("to change the subnet or 'internal' of a named network, also remove it on all hosts that 'weave network inspect NAME' lists")
             .run("then create it again"),
-        Notice::LocalBridges(text) => Finding::warning(Code::NotOnWeave, text)
+        Notice::LocalBridges(text) => Finding::warning(FindingCode::NotOnWeave, text)
             .why("a bridge ends at this host, so its containers don't reach those on the named network")
             .run("for a Compose project, in its directory: 'docker compose down', 'weave compose setup', and the commands that it prints")
             .run("otherwise remove its containers, and run 'docker network rm NAME' and 'weave network create NAME'"),
-        Notice::NotAttached(text) => Finding::problem(Code::ContainerNotAttached, text)
+        Notice::NotAttached(text) => Finding::problem(FindingCode::ContainerNotAttached, text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),
-        Notice::SandboxCutOff(name) => Finding::problem(Code::ContainerNotAttached, format!("{name} is cut off on all its networks"))
+        Notice::SandboxCutOff(name) => Finding::problem(FindingCode::ContainerNotAttached, format!("{name} is cut off on all its networks"))
             .why("it has the label weave.egress, which weave can apply only on its own networks")
             .run("create it again with --net=weave, or in Compose on a network from 'weave compose setup'")
             .run(format!("or, for this run: docker network connect weave {name}")),
-        Notice::SandboxStopped { name, advice } => Finding::problem(Code::ContainerNotAttached, format!("weave has stopped {name}"))
+        Notice::SandboxStopped { name, advice } => Finding::problem(FindingCode::ContainerNotAttached, format!("weave has stopped {name}"))
             .why("it would get around its rules")
             .run(advice),
-        Notice::CutOff(name) => Finding::warning(Code::ContainerNotAttached, format!("{name} is cut off on all its networks"))
+        Notice::CutOff(name) => Finding::warning(FindingCode::ContainerNotAttached, format!("{name} is cut off on all its networks"))
             .why("it has left its last weave network, which does not end a network policy")
             .run(format!("to apply its rules again: docker network connect weave {name}"))
             .run(format!("to end them: weave detach {name}")),
-        Notice::InterfaceLost(name) => Finding::problem(Code::ContainerNotAttached, format!("{name} has lost its interface on a weave network"))
+        Notice::InterfaceLost(name) => Finding::problem(FindingCode::ContainerNotAttached, format!("{name} has lost its interface on a weave network"))
             .why("'weave reset' deletes the interfaces on named networks, and Docker creates them only when a container starts")
             .run(format!("docker restart {name}")),
-        Notice::Degraded { containers, effect, reason, advice } => Finding::warning(Code::ContainerDegraded, format!("for {}, {effect}: {reason}", list(containers)))
+        Notice::Degraded { containers, effect, reason, advice } => Finding::warning(FindingCode::ContainerDegraded, format!("for {}, {effect}: {reason}", list(containers)))
             .run(advice),
-        Notice::PeerDropped(text) => Finding::warning(Code::PeerDropped, text)
+        Notice::PeerDropped(text) => Finding::warning(FindingCode::PeerDropped, text)
             .why("only other hosts may use weave's ports, and that interface seems to lead to containers or virtual machines")
             .run("if the sender is a peer behind a VPN or another link to other hosts: weave connect ADDRESS, on this host")
             .run("if it is a peer in a container or a virtual machine of this host: weave options set --peers-behind ADDRESS/32"),
-        Notice::PassedOver(text) => Finding::note(Code::NotOnWeave, text),
+        Notice::PassedOver(text) => Finding::note(FindingCode::NotOnWeave, text),
     }
 }

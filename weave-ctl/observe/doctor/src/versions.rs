@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{Code, Finding, View, list};
+use super::{CheckInput, Finding, FindingCode, list};
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut weave_net_peers = Vec::new();
     let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -27,14 +27,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     if !weave_net_peers.is_empty() {
         let what = format!("these peers run Weave Net 2: {}", list(&weave_net_peers));
         let why = "with such peers a broken path is noticed only after a minute, and the MTU towards them is 1376";
-        found.push(Finding::note(Code::OriginalPeers, what).why(why));
+        found.push(Finding::note(FindingCode::OriginalPeers, what).why(why));
     }
 
     for (version, names) in others {
         let names = list(&names);
         let what = format!("this host runs {ours}, but these peers run {version}: {names}");
         let why = "this is fine while hosts are updated one by one; finish the update";
-        found.push(Finding::note(Code::VersionMix, what).why(why));
+        found.push(Finding::note(FindingCode::VersionMix, what).why(why));
     }
 
     found

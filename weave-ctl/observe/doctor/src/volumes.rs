@@ -1,13 +1,14 @@
-//! Check for a Compose service that has a volume, and runs on several hosts. Its name in WeaveDNS shows where it runs.
+//! Check for a Compose service that has a volume, and runs on several hosts. Its name in WeaveDNS
+//! shows where it runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::Dns;
 
-use super::{Code, Finding, View, list};
+use super::{CheckInput, Finding, FindingCode, list};
 use crate::facts::ServiceVolume;
 
-pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let Some(dns) = &view.report.dns else {
         return Vec::new();
     };
@@ -27,7 +28,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             "the service {service} has the volume {}, and runs on several hosts: {hosts}",
             local.volume
         );
-        let finding = Finding::warning(Code::VolumeSplit, what)
+        let finding = Finding::warning(FindingCode::VolumeSplit, what)
             .why("each host has its own volume, so clients see different data from one connection to the next")
             .about([&service])
             .run(format!("on all hosts but the one with the right data: run 'weave compose setup --new-volumes {0} SERVICES' with the host's other services or --none, and 'docker compose up -d'", local.service))

@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::Serialize;
-use weave_doctor::{Code, subjects_overlap};
+use weave_doctor::{FindingCode, subjects_overlap};
 
 use crate::merge::some_of;
 use crate::messages::{ClusterView, Finding, Host};
 
-/// Longest chain of causes that is followed. Other hosts supply the links, which might form a cycle.
+/// Longest chain of causes that is followed. Other hosts supply the links, which might form a
+/// cycle.
 const MAX_DEPTH: usize = 8;
 /// Most duplicate addresses that are reported. They usually have one cause.
 const MAX_DUPLICATES: usize = 5;
 
 /// Finding that follows from no other.
 #[derive(Debug, Serialize)]
-pub struct Cause {
+pub struct RootCause {
     #[serde(flatten)]
     pub finding: Finding,
     /// Nicknames of the hosts that report it. The text is that of the first.
@@ -30,7 +31,7 @@ type Reported<'a> = (&'a Host, &'a Finding);
 impl ClusterView {
     /// Returns each cause once, the worst first.
     #[must_use]
-    pub fn causes(&self) -> Vec<Cause> {
+    pub fn causes(&self) -> Vec<RootCause> {
         let mut causes = BTreeMap::new();
         for host in &self.hosts {
             for finding in &host.findings {
@@ -39,12 +40,12 @@ impl ClusterView {
                 let (origin, root) = chain.take(MAX_DEPTH).last().unwrap_or((host, finding));
 
                 // Descriptions of the same subject differ in ages and counts.
-                let is_shared =
-                    !root.subjects.is_empty() || root.code().is_some_and(Code::is_cluster_wide);
+                let is_shared = !root.subjects.is_empty()
+                    || root.code().is_some_and(FindingCode::is_cluster_wide);
                 let description = (!is_shared).then_some(&root.what);
                 let other_end = root
                     .code()
-                    .is_some_and(Code::is_mutual)
+                    .is_some_and(FindingCode::is_mutual)
                     .then_some(&origin.peer);
                 let subjects = root.shared_cause.is_empty().then_some(&root.subjects);
                 let key = (
@@ -56,7 +57,7 @@ impl ClusterView {
                     description,
                 );
 
-                let cause = causes.entry(key).or_insert_with(|| Cause {
+                let cause = causes.entry(key).or_insert_with(|| RootCause {
                     finding: root.clone(),
                     hosts: vec![origin.name.clone()],
                     effects: BTreeMap::new(),
@@ -79,7 +80,7 @@ impl ClusterView {
             .collect();
         if !causes
             .iter()
-            .any(|cause| cause.finding.code() == Some(Code::DuplicateAddress))
+            .any(|cause| cause.finding.code() == Some(FindingCode::DuplicateAddress))
         {
             causes.extend(self.duplicate_addresses());
         }
@@ -88,8 +89,9 @@ impl ClusterView {
         causes
     }
 
-    /// Compares the addresses of containers. A host by itself knows only those with names in WeaveDNS, which a swarm lacks.
-    fn duplicate_addresses(&self) -> Vec<Cause> {
+    /// Compares the addresses of containers. A host by itself knows only those with names in
+    /// WeaveDNS, which a swarm lacks.
+    fn duplicate_addresses(&self) -> Vec<RootCause> {
         let mut users = BTreeMap::<IpAddr, BTreeMap<&str, &str>>::new();
         for host in &self.hosts {
             for address in host
@@ -108,9 +110,9 @@ impl ClusterView {
         users
             .into_iter()
             .take(MAX_DUPLICATES)
-            .map(|(address, hosts)| Cause {
+            .map(|(address, hosts)| RootCause {
                 finding: Finding {
-                    id: Code::DuplicateAddress.to_string(),
+                    id: FindingCode::DuplicateAddress.to_string(),
                     severity: "problem".to_owned(),
                     what: format!("containers on several hosts have the same address {address}"),
                     why: "connections to the address reach either container".to_owned(),
@@ -128,7 +130,7 @@ impl ClusterView {
     }
 
     /// Compares the DNS domains of the hosts, which no host can do by itself.
-    fn differing_domains(&self) -> Option<Cause> {
+    fn differing_domains(&self) -> Option<RootCause> {
         let mut domains = BTreeMap::<String, Vec<String>>::new();
         for host in self.hosts.iter().filter(|host| !host.domain.is_empty()) {
             let domain = host.domain.trim_end_matches('.').to_ascii_lowercase();
@@ -145,7 +147,7 @@ impl ClusterView {
             .join("; ");
 
         let finding = Finding {
-            id: Code::DnsDomainDiffers.to_string(),
+            id: FindingCode::DnsDomainDiffers.to_string(),
             severity: "warning".to_owned(),
             what: format!("the hosts have different DNS domains: {groups}"),
             why: "containers cannot resolve the names in another host's domain".to_owned(),
@@ -153,14 +155,15 @@ impl ClusterView {
             ..Finding::default()
         };
 
-        Some(Cause {
+        Some(RootCause {
             finding,
             hosts: domains.into_values().flatten().collect(),
             effects: BTreeMap::new(),
         })
     }
 
-    /// Returns the finding that explains this one, on the same host or on the peer that it is about.
+    /// Returns the finding that explains this one, on the same host or on the peer that it is
+    /// about.
     fn cause_of<'a>(&'a self, (host, effect): Reported<'a>) -> Option<Reported<'a>> {
         if let Some(cause) = host.findings.iter().find(|finding| {
             effect.follows_from.contains(&finding.id)
@@ -182,11 +185,12 @@ impl ClusterView {
     }
 }
 
-/// Returns whether a finding on a peer explains the finding `effect`, with the code `code`, that `host` has about that peer.
+/// Returns whether a finding on a peer explains the finding `effect`, with the code `code`, that
+/// `host` has about that peer.
 fn explains_on_peer(
     (peer, theirs): Reported<'_>,
     (host, effect): Reported<'_>,
-    code: Code,
+    code: FindingCode,
 ) -> bool {
     if theirs.id != effect.id {
         let is_cause = theirs
@@ -223,7 +227,7 @@ mod tests {
                 ..Host::default()
             });
         }
-        let line = |cause: &Cause| format!("{} on {}", cause.finding.id, cause.hosts.join(" "));
+        let line = |cause: &RootCause| format!("{} on {}", cause.finding.id, cause.hosts.join(" "));
         view.causes().iter().map(line).collect()
     }
 
@@ -271,7 +275,7 @@ mod tests {
         let mut view = ClusterView::default();
         for (subject, cause) in [("a", "no ESP"), ("b", "no ESP"), ("c", "not offered")] {
             let finding = Finding {
-                id: Code::OnSleeve.to_string(),
+                id: FindingCode::OnSleeve.to_string(),
                 subjects: vec![subject.to_owned()],
                 shared_cause: cause.to_owned(),
                 ..Finding::default()

@@ -90,7 +90,8 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
     }
 }
 
-/// Returns the addresses of this host on the weave network, followed by the IPv6 addresses that they imply.
+/// Returns the addresses of this host on the weave network, followed by the IPv6 addresses that
+/// they imply.
 fn host_addresses(report: &Report, world: &World) -> Vec<IpAddr> {
     let mut all: Vec<IpAddr> = report
         .host_addresses
@@ -326,9 +327,11 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
     Some((remote.name.clone(), link))
 }
 
-/// Returns all other hosts that this one knows of, each with the reason that it has unless it answers.
+/// Returns all other hosts that this one knows of, each with the reason that it has unless it
+/// answers.
 pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
-    // A revoked host stays in the ring until an admin has taken its addresses over. A new key may have its name.
+    // A revoked host stays in the ring until an admin has taken its addresses over. A new key may
+    // have its name.
     let roster = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
     let mut excluded: BTreeSet<_> = roster.clone().map(|host| &host.name).collect();
     for member in roster.filter(|host| !host.role.is_excluded()) {

@@ -15,7 +15,7 @@ const MAX_LOSERS: usize = 64;
 
 /// Client, server, port, verdict and the counting end.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct HistoryKey {
     from: End,
     to: End,
     port: Port,
@@ -37,21 +37,25 @@ struct FlowHistory {
     near_miss: Option<String>,
 }
 
-/// Aggregates by their client, so that a client with too many only displaces its own. All outside addresses count as one client.
+/// Aggregates by their client, so that a client with too many only displaces its own. All outside
+/// addresses count as one client.
 #[derive(Default)]
-pub(crate) struct History {
-    /// Most clients have one or two aggregates, and a map reserves room for eleven: boxes keep that small.
-    clients: BTreeMap<Option<End>, BTreeMap<Box<Key>, Box<FlowHistory>>>,
+pub(crate) struct AggregateHistory {
+    /// Most clients have one or two aggregates, and a map reserves room for eleven: boxes keep that
+    /// small.
+    clients: BTreeMap<Option<End>, BTreeMap<Box<HistoryKey>, Box<FlowHistory>>>,
     len: usize,
-    /// Number of connections that were not kept, and the time of the last, by the name of a container.
+    /// Number of connections that were not kept, and the time of the last, by the name of a
+    /// container.
     lost: BTreeMap<String, (u64, u64)>,
 }
 
-impl History {
-    /// Adds the counts of `aggregate` at the time `now`, in seconds. `samples` is the number of the client's packets that were sampled after the start of a flow.
+impl AggregateHistory {
+    /// Adds the counts of `aggregate` at the time `now`, in seconds. `samples` is the number of the
+    /// client's packets that were sampled after the start of a flow.
     pub(crate) fn add(&mut self, now: u64, aggregate: FlowAggregate, samples: u32) {
         let client = Some(aggregate.from.clone()).filter(|end| end.kind != Kind::Outside);
-        let key = Key {
+        let key = HistoryKey {
             from: aggregate.from,
             to: aggregate.to,
             port: aggregate.port,
@@ -159,8 +163,8 @@ impl History {
         self.lost.retain(|_, (_, at)| *at + KEPT > now);
     }
 
-    /// Returns the aggregates that were used in the last `seconds`, with the counts of all minutes that this time touches, and a
-    /// sentence for each container that had too many.
+    /// Returns the aggregates that were used in the last `seconds`, with the counts of all minutes
+    /// that this time touches, and a sentence for each container that had too many.
     pub(crate) fn since(&self, now: u64, seconds: u64) -> (Vec<FlowAggregate>, Vec<String>) {
         let start = now.saturating_sub(seconds);
 
@@ -170,13 +174,13 @@ impl History {
             .flatten()
             .filter(|(_, record)| record.seen >= start);
         let aggregates = records.map(|(key, record)| {
-            let Key {
+            let HistoryKey {
                 from,
                 to,
                 port,
                 denied,
                 at_client,
-            } = Key::clone(key);
+            } = HistoryKey::clone(key);
             let minutes = record
                 .minutes
                 .iter()
@@ -215,7 +219,8 @@ impl History {
 pub(crate) mod tests {
     use super::*;
 
-    /// Returns one allowed TCP connection between containers of the namespace `shop`, whose service is their name up to `-`.
+    /// Returns one allowed TCP connection between containers of the namespace `shop`, whose service
+    /// is their name up to `-`.
     pub(crate) fn aggregate(from: &str, to: &str, number: u16) -> FlowAggregate {
         let end = |name: &str| {
             let service = name.split('-').next().unwrap_or(name).to_owned();
@@ -252,11 +257,11 @@ pub(crate) mod tests {
 
     #[test]
     fn an_hour_is_kept_by_the_minute() {
-        let mut history = History::default();
+        let mut history = AggregateHistory::default();
         for now in [0, 30, 600, 3000] {
             history.add(now, aggregate("web", "db", 5432), 0);
         }
-        let count = |history: &History, now, seconds| {
+        let count = |history: &AggregateHistory, now, seconds| {
             history
                 .since(now, seconds)
                 .0
@@ -276,7 +281,7 @@ pub(crate) mod tests {
 
     #[test]
     fn scanners_push_out_only_their_own_aggregates() {
-        let mut history = History::default();
+        let mut history = AggregateHistory::default();
         history.add(0, aggregate("web", "db", 5432), 0);
         for (scanner, port) in (0..9).flat_map(|scanner| (1..1100).map(move |port| (scanner, port)))
         {

@@ -15,7 +15,7 @@ const WEAVE_NET: &str = "Weave Net 2";
 /// Path of container traffic from this host to another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Path {
+pub enum HostPath {
     ThisHost,
     Fastdp,
     Sleeve,
@@ -33,7 +33,7 @@ pub enum Path {
 
 /// One host. A field is `None` if its value is unknown or does not apply.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Row {
+pub struct HostRow {
     /// Nickname; for a target that has never answered, its address.
     pub name: String,
     /// Peer name.
@@ -43,7 +43,7 @@ pub struct Row {
     pub role: Option<Role>,
     /// Address at which this host reaches it, or last did.
     pub address: Option<IpAddr>,
-    pub path: Path,
+    pub path: HostPath,
     /// Whether container traffic on the path is encrypted.
     pub encrypted: Option<bool>,
     /// Nickname of the relay.
@@ -56,11 +56,11 @@ pub struct Row {
     pub down_seconds: Option<u64>,
 }
 
-/// Lists all hosts that a report names, sorted by name. `view` adds the versions of those that are not
-/// neighbours, and may be empty.
+/// Lists all hosts that a report names, sorted by name. `view` adds the versions of those that are
+/// not neighbours, and may be empty.
 #[must_use]
-pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
-    let mut known = BTreeMap::<&str, Row>::new();
+pub fn list(report: &Report, view: &ClusterView) -> Vec<HostRow> {
+    let mut known = BTreeMap::<&str, HostRow>::new();
     let mut rows = Vec::new();
 
     for entry in report.ipam.iter().flat_map(|ipam| &ipam.entries) {
@@ -78,23 +78,24 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
     }
 
     for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
-        let mut row = Row {
+        let mut row = HostRow {
             name: host.nick_name.clone(),
             peer: Some(host.name.clone()),
             key: Some(host.key.clone()).filter(|key| !key.is_empty()),
             role: Some(host.role),
             address: host.addresses.first().and_then(|address| ip_of(address)),
             down_seconds: host.last_seen_seconds.filter(|seconds| *seconds > 0),
-            ..Row::default()
+            ..HostRow::default()
         };
 
         if host.role.is_excluded() {
             // The same machine may have joined again with a new key.
             known.retain(|peer, other| *peer != host.name || other.role.is_some());
-            row.path = Path::Excluded;
+            row.path = HostPath::Excluded;
             rows.push(row);
         } else {
-            // If the host left while this daemon was not running, the ring has counted since the daemon's start.
+            // If the host left while this daemon was not running, the ring has counted since the
+            // daemon's start.
             let in_ring = known
                 .get(host.name.as_str())
                 .and_then(|owner| owner.down_seconds);
@@ -115,7 +116,7 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
         add_path(&mut row, peer, report, view);
         if let Some(relay) = relays.get(peer) {
             let host = report.router.peers.iter().find(|host| host.name == *relay);
-            row.path = Path::Relayed;
+            row.path = HostPath::Relayed;
             row.encrypted = row.encrypted.or_else(|| encryption_via(relay, report));
             row.via = Some(host.map_or(relay, |host| &host.nick_name).clone());
         }
@@ -127,7 +128,8 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
     rows
 }
 
-/// Returns whether a relayed path is encrypted. Each hop decides that for itself, and this host knows only the first, so the answer is either no or unknown.
+/// Returns whether a relayed path is encrypted. Each hop decides that for itself, and this host
+/// knows only the first, so the answer is either no or unknown.
 fn encryption_via(relay: &str, report: &Report) -> Option<bool> {
     let (first_hop, _) = report
         .router
@@ -144,19 +146,19 @@ fn ip_of(address: &str) -> Option<IpAddr> {
     Some(address.parse::<SocketAddr>().ok()?.ip())
 }
 
-fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
+fn add_path(row: &mut HostRow, peer: &str, report: &Report, view: &ClusterView) {
     let router = &report.router;
     if peer == router.name {
-        row.path = Path::ThisHost;
+        row.path = HostPath::ThisHost;
         row.version = Some(report.version.clone());
         return;
     }
 
     if router.peers.iter().any(|present| present.name == peer) {
-        row.path = Path::Blocked;
+        row.path = HostPath::Blocked;
     }
     if router.idle_peers.contains(peer) {
-        row.path = Path::Idle;
+        row.path = HostPath::Idle;
     }
 
     if let Some(host) = view.hosts.iter().find(|host| host.peer == peer) {
@@ -185,9 +187,9 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
         if connection.state == State::Established {
             row.encrypted = Some(connection.is_encrypted());
             row.path = match remote.overlay {
-                OverlayInUse::Sleeve if remote.is_over_tcp => Path::SleeveOverTcp,
-                OverlayInUse::Sleeve => Path::Sleeve,
-                _ => Path::Fastdp,
+                OverlayInUse::Sleeve if remote.is_over_tcp => HostPath::SleeveOverTcp,
+                OverlayInUse::Sleeve => HostPath::Sleeve,
+                _ => HostPath::Fastdp,
             };
         }
     }
@@ -204,9 +206,9 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
         }
         if let Some(address) = indirect.address {
             row.path = if indirect.is_fast {
-                Path::Fastdp
+                HostPath::Fastdp
             } else {
-                Path::Sleeve
+                HostPath::Sleeve
             };
             row.address = Some(address.ip());
         }
@@ -214,7 +216,7 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
 }
 
 /// Says why hosts are down, and adds those that are known only by their address.
-fn add_failed_attempts(rows: &mut Vec<Row>, report: &Report) {
+fn add_failed_attempts(rows: &mut Vec<HostRow>, report: &Report) {
     use weave_types::connection::ErrorKind::{Duplicate, Ourself};
 
     for (connection, attempt) in report.router.attempts() {
@@ -236,19 +238,19 @@ fn add_failed_attempts(rows: &mut Vec<Row>, report: &Report) {
         });
 
         if let Some(row) = dialled {
-            if row.path == Path::Down {
+            if row.path == HostPath::Down {
                 row.address = address;
                 row.reason = reason;
             }
         } else if attempt.peer.is_some() || is_target {
             let peer = attempt.peer.clone();
             let name = peer.as_ref().unwrap_or(&connection.address).clone();
-            rows.push(Row {
+            rows.push(HostRow {
                 name,
                 peer,
                 address,
                 reason,
-                ..Row::default()
+                ..HostRow::default()
             });
         }
     }
@@ -256,7 +258,7 @@ fn add_failed_attempts(rows: &mut Vec<Row>, report: &Report) {
 
 #[cfg(test)]
 mod tests {
-    use weave_api_types::{Connection, Ipam, Peer, Remote, RingEntry, UnicastRoute};
+    use weave_api_types::{Connection, Ipam, Peer, RemotePeerStatus, RingEntry, UnicastRoute};
 
     use super::*;
 
@@ -271,11 +273,11 @@ mod tests {
                 ..Peer::default()
             });
         }
-        let remote = Remote {
+        let remote = RemotePeerStatus {
             name: "b".to_owned(),
             overlay: OverlayInUse::Sleeve,
             round_trip_micros: Some(70),
-            ..Remote::default()
+            ..RemotePeerStatus::default()
         };
         router.connections.push(Connection {
             state: State::Established,
@@ -297,7 +299,12 @@ mod tests {
         let rows = list(&report, &ClusterView::default());
         assert_eq!(
             Vec::from_iter(rows.iter().map(|row| row.path)),
-            [Path::ThisHost, Path::Sleeve, Path::Relayed, Path::Down]
+            [
+                HostPath::ThisHost,
+                HostPath::Sleeve,
+                HostPath::Relayed,
+                HostPath::Down
+            ]
         );
         assert_eq!(rows[1].version.as_deref(), Some(WEAVE_NET));
         assert_eq!(rows[1].round_trip_micros, Some(70));
@@ -319,7 +326,7 @@ mod tests {
                 ..Default::default()
             });
         let rows = list(&report, &ClusterView::default());
-        assert_eq!(rows[2].path, Path::Fastdp);
+        assert_eq!(rows[2].path, HostPath::Fastdp);
         assert_eq!(rows[2].encrypted, Some(true));
         assert_eq!(rows[2].round_trip_micros, Some(90));
     }

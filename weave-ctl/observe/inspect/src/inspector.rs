@@ -1,6 +1,9 @@
 //! Asks all hosts, and answers their questions (control.md 9.1).
 //!
-//! The `Inspector` sends a request to the other hosts as a unicast message of the mesh, waits a limited time for their answers, and combines them into a `ClusterView`. It also answers the requests of other hosts, as far as their scope and this host's settings allow. Texts from other hosts are stripped of control characters before a command prints them.
+//! The `Inspector` sends a request to the other hosts as a unicast message of the mesh, waits a
+//! limited time for their answers, and combines them into a `ClusterView`. It also answers the
+//! requests of other hosts, as far as their scope and this host's settings allow. Texts from other
+//! hosts are stripped of control characters before a command prints them.
 
 mod check;
 mod lookup;
@@ -22,20 +25,21 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_api_types::Report;
-use weave_dns_server::server::Handle as Dns;
+use weave_dns_server::server::DnsServerHandle as Dns;
 use weave_node::unicast::MAX_MESSAGE;
-use weave_node::{Detail, Input, RequestError};
+use weave_node::{NodeInput, ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_paths::PathInput;
-use weave_policy::explain::Forwarded;
+use weave_policy::explain::ForwardedConnection;
 use weave_policy::world::World;
 use weave_reconciler::HostHandle;
 use weave_types::name::PeerName;
 
 use crate::messages::{
-    ClusterView, Container, Finding, Host, Outcome, Probe, Request, RunProbe, Silence, Test, Wanted,
+    ClusterView, Container, Finding, Host, InspectRequest, Outcome, Probe, RunProbe, Silence, Test,
+    Wanted,
 };
-use crate::recorder::{Query, Recorder, Sender};
+use crate::recorder::{ProbeSender, Recorder, RecorderQuery};
 use crate::scope::HostScope;
 use crate::{Attachment, describe, probe};
 
@@ -56,16 +60,17 @@ const OUT_OF_SCOPE: &str = "it tells this host only of the projects in its scope
 
 /// Source of the daemon's report.
 pub type Reporter =
-    Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
+    Arc<dyn Fn(ReportDetail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
 
-/// Source of what the container runtimes know. It must answer well within the three seconds of a cluster query.
+/// Source of what the container runtimes know. It must answer well within the three seconds of a
+/// cluster query.
 pub type Attachments = Box<dyn Fn(Wanted) -> BoxFuture<'static, Vec<Attachment>> + Send + Sync>;
 
 /// Source of the connections that this host passes on for `weave service`.
-pub type Forwarding = Box<dyn Fn() -> Vec<Forwarded> + Send + Sync>;
+pub type Forwarding = Box<dyn Fn() -> Vec<ForwardedConnection> + Send + Sync>;
 
 /// Settings of an [`Inspector`].
-pub struct Settings {
+pub struct InspectorSettings {
     /// Nickname of this host.
     pub name: String,
     /// Whether other hosts may ask for flows and probes.
@@ -78,13 +83,13 @@ pub struct Settings {
 
 /// Origin of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asker {
+pub(crate) enum RequestOrigin {
     ThisHost,
     OtherHost(PeerName),
 }
 
-impl Asker {
-    /// Returns the projects to which the asker is limited.
+impl RequestOrigin {
+    /// Returns the projects to which the requester is limited.
     fn scope(self, report: &Report) -> Option<HostScope<'_>> {
         match self {
             Self::ThisHost => None,
@@ -96,16 +101,16 @@ impl Asker {
 /// Message of the channel. The requester chooses a random number, which the answer repeats.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Message {
-    Question(u64, Request),
+enum InspectorMessage {
+    Question(u64, InspectRequest),
     Answer(u64, Value),
 }
 
 /// Handle for commands. Cheap to clone.
 #[derive(Clone)]
-pub struct Inspector(Arc<Shared>);
+pub struct Inspector(Arc<InspectorState>);
 
-pub(crate) struct Shared {
+pub(crate) struct InspectorState {
     pub(crate) node: NodeHandle,
     pub(crate) host: HostHandle,
     pub(crate) forwarded: Forwarding,
@@ -114,7 +119,7 @@ pub(crate) struct Shared {
     attachments: Attachments,
     /// Whether other hosts get flows, probes and the complete `doctor`.
     is_open: bool,
-    recorder: mpsc::Sender<Query>,
+    recorder: mpsc::Sender<RecorderQuery>,
     waiting: Mutex<HashMap<(PeerName, u64), oneshot::Sender<Value>>>,
 }
 
@@ -124,19 +129,19 @@ impl Inspector {
         node: &NodeHandle,
         host: &HostHandle,
         report: Reporter,
-        Settings {
+        InspectorSettings {
             name,
             is_open,
             attachments,
             forwarded,
             dns,
-        }: Settings,
+        }: InspectorSettings,
     ) -> (Self, impl Future<Output = ()> + use<>) {
         let (recorder, queries) = mpsc::channel(MAX_ANSWERING);
         let node = node.clone();
         let host = host.clone();
         let waiting = Mutex::default();
-        let inspector = Self(Arc::new(Shared {
+        let inspector = Self(Arc::new(InspectorState {
             node,
             host,
             forwarded,
@@ -162,7 +167,7 @@ impl Inspector {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn query_cluster(&self, wanted: Wanted) -> Result<ClusterView, RequestError> {
-        serde_json::from_value(self.run(Request::ClusterQuery(wanted)).await?)
+        serde_json::from_value(self.run(InspectRequest::ClusterQuery(wanted)).await?)
             .map_err(RequestError::internal)
     }
 
@@ -174,20 +179,21 @@ impl Inspector {
         &self,
         RunProbe { peer, probe }: RunProbe,
     ) -> Result<Outcome, RequestError> {
-        serde_json::from_value(self.run(Request::Probe(peer, probe)).await?)
+        serde_json::from_value(self.run(InspectRequest::Probe(peer, probe)).await?)
             .map_err(RequestError::internal)
     }
 
-    /// Returns the reply as a JSON value, in which all texts of other hosts have been made safe to print.
-    async fn run(&self, request: Request) -> Result<Value, RequestError> {
+    /// Returns the reply as a JSON value, in which all texts of other hosts have been made safe to
+    /// print.
+    async fn run(&self, request: InspectRequest) -> Result<Value, RequestError> {
         let reply =
             match &request {
-                Request::ClusterQuery(wanted) => {
+                InspectRequest::ClusterQuery(wanted) => {
                     serde_json::to_value(self.gather_answers(*wanted).await?)
                 }
-                Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
+                InspectRequest::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
                     own if own == self.0.host.config().name => {
-                        return self.answer(request, Asker::ThisHost).await;
+                        return self.answer(request, RequestOrigin::ThisHost).await;
                     }
                     peer => {
                         let outcome = self.ask(peer, &request, SLOW_TIMEOUT).await;
@@ -208,7 +214,7 @@ impl Inspector {
         let own = describe::host(&report, &world);
         let mut silent = describe::others(&report, &own);
 
-        let request = Request::ClusterQuery(wanted);
+        let request = InspectRequest::ClusterQuery(wanted);
         let deadline = if wanted.doctor { SLOW_TIMEOUT } else { TIMEOUT };
         let reachable = silent.iter().filter(|host| host.why == Silence::NoAnswer);
         let window = Semaphore::new(WINDOW);
@@ -220,7 +226,7 @@ impl Inspector {
             Some(Host { peer, name, ..host })
         });
         let (own, others) = tokio::join!(
-            self.complete(own, &report, wanted, Asker::ThisHost),
+            self.complete(own, &report, wanted, RequestOrigin::ThisHost),
             join_all(asked)
         );
 
@@ -283,7 +289,7 @@ impl Inspector {
     async fn ask<T: DeserializeOwned>(
         &self,
         peer: PeerName,
-        request: &Request,
+        request: &InspectRequest,
         deadline: Duration,
     ) -> Option<T> {
         let number = rand::random();
@@ -298,14 +304,14 @@ impl Inspector {
             waiting.insert((peer, number), sender);
         }
 
-        self.send(peer, &Message::Question(number, request.clone()))
+        self.send(peer, &InspectorMessage::Question(number, request.clone()))
             .await;
         serde_json::from_value(timeout(deadline, answer).await.ok()?.ok()?).ok()
     }
 
-    async fn send(&self, to: PeerName, message: &Message) {
+    async fn send(&self, to: PeerName, message: &InspectorMessage) {
         let bytes = serde_json::to_vec(message).unwrap_or_default();
-        self.0.node.tell(Input::Unicast(to, bytes)).await;
+        self.0.node.tell(NodeInput::Unicast(to, bytes)).await;
     }
 
     async fn receive(&self) {
@@ -315,23 +321,27 @@ impl Inspector {
         while let Some((from, bytes)) = unicasts.recv().await {
             while answering.try_join_next().is_some() {}
             match serde_json::from_slice(&bytes) {
-                Ok(Message::Answer(number, value)) => {
+                Ok(InspectorMessage::Answer(number, value)) => {
                     let mut waiting = self
                         .0
                         .waiting
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner);
-                    if let Some(asker) = waiting.remove(&(from, number)) {
-                        let _ = asker.send(value);
+                    if let Some(requester) = waiting.remove(&(from, number)) {
+                        let _ = requester.send(value);
                     }
                 }
-                Ok(Message::Question(number, request)) if answering.len() < MAX_ANSWERING => {
+                Ok(InspectorMessage::Question(number, request))
+                    if answering.len() < MAX_ANSWERING =>
+                {
                     let own = self.clone();
                     answering.spawn(timeout(SLOW_TIMEOUT, async move {
                         if own.knows_members().await
-                            && let Ok(value) = own.answer(request, Asker::OtherHost(from)).await
+                            && let Ok(value) =
+                                own.answer(request, RequestOrigin::OtherHost(from)).await
                         {
-                            own.send(from, &Message::Answer(number, value)).await;
+                            own.send(from, &InspectorMessage::Answer(number, value))
+                                .await;
                         }
                     }));
                 }
@@ -342,26 +352,33 @@ impl Inspector {
         }
     }
 
-    async fn answer(&self, request: Request, asker: Asker) -> Result<Value, RequestError> {
+    async fn answer(
+        &self,
+        request: InspectRequest,
+        requester: RequestOrigin,
+    ) -> Result<Value, RequestError> {
         let answer = match request {
-            Request::ClusterQuery(wanted) => {
-                serde_json::to_value(shortened(self.describe(wanted, asker).await?))
+            InspectRequest::ClusterQuery(wanted) => {
+                serde_json::to_value(shortened(self.describe(wanted, requester).await?))
             }
-            Request::Probe(..) if !self.allows(asker) => {
+            InspectRequest::Probe(..) if !self.allows(requester) => {
                 serde_json::to_value(Outcome::Failed(NOT_ALLOWED.to_owned()))
             }
-            Request::Probe(_, probe) if let Test::OpenPath(peer) = probe.test => {
-                self.0.node.tell(Input::Path(PathInput::Demand(peer))).await;
+            InspectRequest::Probe(_, probe) if let Test::OpenPath(peer) = probe.test => {
+                self.0
+                    .node
+                    .tell(NodeInput::Path(PathInput::Demand(peer)))
+                    .await;
                 serde_json::to_value(Outcome::Opening)
             }
-            Request::Probe(_, probe) => {
+            InspectRequest::Probe(_, probe) => {
                 let world = world(&self.0.node).await?;
-                if !self.is_in_scope(asker, &world, probe.address).await? {
+                if !self.is_in_scope(requester, &world, probe.address).await? {
                     return serde_json::to_value(Outcome::Failed(OUT_OF_SCOPE.to_owned()))
                         .map_err(RequestError::internal);
                 }
 
-                let outcome = self.probe_here(world, probe, asker).await;
+                let outcome = self.probe_here(world, probe, requester).await;
                 serde_json::to_value(
                     outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))),
                 )
@@ -375,7 +392,7 @@ impl Inspector {
         &self,
         world: World,
         probe: Probe,
-        asker: Asker,
+        requester: RequestOrigin,
     ) -> anyhow::Result<Outcome> {
         if let Test::DryRunLookup(name) = &probe.test {
             let Some(result) = self.dry_run_lookup(&world, probe.address, name).await else {
@@ -388,49 +405,59 @@ impl Inspector {
         }
 
         if let Test::Check(mut request) = probe.test {
-            // Use the probe's address as the source, because the requester's scope was checked for that one.
+            // Use the probe's address as the source, because the requester's scope was checked for
+            // that one.
             request.from = probe.address.to_string();
             return Ok(Outcome::Checked(Box::new(
                 self.check_here(world, request).await?,
             )));
         }
 
-        let outcome = probe::run(self.0.host.netlink(), &world, probe.clone(), asker).await;
+        let outcome = probe::run(self.0.host.netlink(), &world, probe.clone(), requester).await;
         if let Some((to, port)) = probe::destination(&probe.test) {
             let sender = world
                 .port_of(probe.address)
-                .map_or(Sender::Host(probe.address), Sender::Port);
-            let _ = self.0.recorder.send(Query::Probed(sender, to, port)).await;
+                .map_or(ProbeSender::Host(probe.address), ProbeSender::Port);
+            let _ = self
+                .0
+                .recorder
+                .send(RecorderQuery::Probed(sender, to, port))
+                .await;
         }
 
         outcome
     }
 
-    /// Returns whether the asker's scope, if it has one, includes the container with this address.
+    /// Returns whether the requester's scope, if it has one, includes the container with this
+    /// address.
     async fn is_in_scope(
         &self,
-        asker: Asker,
+        requester: RequestOrigin,
         world: &World,
         address: IpAddr,
     ) -> Result<bool, RequestError> {
-        if asker == Asker::ThisHost {
+        if requester == RequestOrigin::ThisHost {
             return Ok(true);
         }
 
-        let report = (self.0.report)(Detail::All).await?;
-        Ok(asker.scope(&report).is_none_or(|scope| {
+        let report = (self.0.report)(ReportDetail::All).await?;
+        Ok(requester.scope(&report).is_none_or(|scope| {
             world
                 .workload(address)
                 .is_some_and(|workload| scope.has(&workload.namespace))
         }))
     }
 
-    /// Describes this host, as far as the asker may know it.
-    async fn describe(&self, wanted: Wanted, asker: Asker) -> Result<Host, RequestError> {
+    /// Describes this host, as far as the requester may know it.
+    async fn describe(
+        &self,
+        wanted: Wanted,
+        requester: RequestOrigin,
+    ) -> Result<Host, RequestError> {
         let (report, world) = self.state().await?;
         let own = describe::host(&report, &world);
-        let Some(scope) = asker.scope(&report) else {
-            return self.complete(own, &report, wanted, asker).await;
+        let Some(scope) = requester.scope(&report) else {
+            return self.complete(own, &report, wanted, requester).await;
         };
 
         // A host with a limited scope gets no findings, as they may name any container.
@@ -442,7 +469,7 @@ impl Inspector {
                     doctor: false,
                     ..wanted
                 },
-                asker,
+                requester,
             )
             .await?;
 
@@ -455,20 +482,21 @@ impl Inspector {
         Ok(own)
     }
 
-    /// Returns false while this host is on hold after a restore, and may take a revoked host for a member.
+    /// Returns false while this host is on hold after a restore, and may take a revoked host for a
+    /// member.
     async fn knows_members(&self) -> bool {
-        let own = self.0.node.report(Detail::Metrics).await;
+        let own = self.0.node.report(ReportDetail::Metrics).await;
         own.is_ok_and(|own| own.report.restore().is_none())
     }
 
-    /// Returns whether the asker gets flows, probes and the complete `doctor`.
-    fn allows(&self, asker: Asker) -> bool {
-        asker == Asker::ThisHost || self.0.is_open
+    /// Returns whether the requester gets flows, probes and the complete `doctor`.
+    fn allows(&self, requester: RequestOrigin) -> bool {
+        requester == RequestOrigin::ThisHost || self.0.is_open
     }
 
     async fn state(&self) -> Result<(Report, World), RequestError> {
         Ok((
-            (self.0.report)(Detail::All).await?,
+            (self.0.report)(ReportDetail::All).await?,
             world(&self.0.node).await?,
         ))
     }
@@ -486,7 +514,7 @@ impl Inspector {
         mut host: Host,
         report: &Report,
         wanted: Wanted,
-        asker: Asker,
+        requester: RequestOrigin,
     ) -> Result<Host, RequestError> {
         for attachment in (self.0.attachments)(wanted).await {
             describe::add_attachment(&mut host, attachment);
@@ -494,7 +522,7 @@ impl Inspector {
         describe::mark_disconnected(&mut host, report);
         self.add_networks(&mut host.containers);
 
-        if !self.allows(asker) {
+        if !self.allows(requester) {
             if wanted.doctor || wanted.flows.is_some() {
                 host.gaps.push(NOT_ALLOWED.to_owned());
             }
@@ -519,7 +547,7 @@ impl Inspector {
         }
 
         let (answer, completed) = oneshot::channel();
-        let query = Query::Aggregates(wanted, Box::new(host), answer);
+        let query = RecorderQuery::Aggregates(wanted, Box::new(host), answer);
         let _ = self.0.recorder.send(query).await;
         completed.await.map_err(|_| RequestError::Stopping)
     }
@@ -637,7 +665,7 @@ mod tests {
         let question = json!({"question": [1, {"cluster_query": {"doctor": true, "later": 1}}]});
         let question = serde_json::from_value(question);
         assert!(
-            matches!(question, Ok(Message::Question(1, Request::ClusterQuery(wanted))) if wanted.doctor)
+            matches!(question, Ok(InspectorMessage::Question(1, InspectRequest::ClusterQuery(wanted))) if wanted.doctor)
         );
         let mut answer = json!(Host::default());
         answer["later"] = json!(1);

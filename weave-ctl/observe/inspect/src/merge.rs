@@ -9,7 +9,7 @@ use crate::messages::{ClusterView, Container, End, FlowAggregate, Host, Kind, Li
 
 /// Client, server, port and verdict of an aggregate.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
+pub struct FlowAggregateKey {
     from: End,
     to: End,
     port: Port,
@@ -18,8 +18,8 @@ pub struct Key {
 
 impl FlowAggregate {
     #[must_use]
-    pub fn key(&self) -> Key {
-        Key {
+    pub fn key(&self) -> FlowAggregateKey {
+        FlowAggregateKey {
             from: self.from.clone(),
             to: self.to.clone(),
             port: self.port,
@@ -45,8 +45,8 @@ impl FlowAggregate {
 pub fn summed(
     aggregates: impl IntoIterator<Item = FlowAggregate>,
     change: impl Fn(&End) -> End,
-) -> BTreeMap<Key, FlowAggregate> {
-    let mut sums = BTreeMap::<Key, FlowAggregate>::new();
+) -> BTreeMap<FlowAggregateKey, FlowAggregate> {
+    let mut sums = BTreeMap::<FlowAggregateKey, FlowAggregate>::new();
     for mut aggregate in aggregates {
         aggregate.from = change(&aggregate.from);
         aggregate.to = change(&aggregate.to);
@@ -74,7 +74,8 @@ pub fn some_of(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     }
 }
 
-/// Step of a route: the host that sends, the peer name of the next, and the path between them if there is one.
+/// Step of a route: the host that sends, the peer name of the next, and the path between them if
+/// there is one.
 pub type Hop<'a> = (&'a Host, &'a str, Option<&'a Link>);
 
 /// Returns the hop from a host towards a peer; `None` if the host is that peer.
@@ -119,8 +120,8 @@ impl ClusterView {
         all
     }
 
-    /// Returns each aggregate once. Both ends count it. The count of the server's host takes precedence, and that of the client's
-    /// host adds what the other has not seen.
+    /// Returns each aggregate once. Both ends count it. The count of the server's host takes
+    /// precedence, and that of the client's host adds what the other has not seen.
     pub(crate) fn merged(&self) -> Vec<FlowAggregate> {
         let all = self.hosts.iter().flat_map(|host| &host.aggregates).cloned();
         let (sent, received): (Vec<_>, Vec<_>) = all.partition(|aggregate| aggregate.at_client);
@@ -136,7 +137,7 @@ impl ClusterView {
 
         for (key, mut sent) in sent {
             let is_forbidden = !sent.denied && sent.rule.is_some() && !sent.is_audit;
-            let denied_key = Key {
+            let denied_key = FlowAggregateKey {
                 denied: true,
                 ..key.clone()
             };
@@ -146,7 +147,8 @@ impl ClusterView {
                 Some(received) if sent.denied => received.add(&sent),
                 Some(received) => {
                     if is_refused {
-                        // Hosts are read at different moments, so a difference may also be the latest denied attempts.
+                        // Hosts are read at different moments, so a difference may also be the
+                        // latest denied attempts.
                         sent.connections = 0;
                         sent.bytes = 0;
                     } else {
@@ -183,11 +185,12 @@ impl ClusterView {
         merged.into_values().collect()
     }
 
-    /// Returns the aggregates with replicas folded, and with names for the addresses of other hosts and of Weave Net's containers.
+    /// Returns the aggregates with replicas folded, and with names for the addresses of other hosts
+    /// and of Weave Net's containers.
     pub fn folded(
         &self,
         aggregates: impl IntoIterator<Item = FlowAggregate>,
-    ) -> BTreeMap<Key, FlowAggregate> {
+    ) -> BTreeMap<FlowAggregateKey, FlowAggregate> {
         let mut known = BTreeMap::<IpAddr, End>::new();
         for host in &self.hosts {
             let end = End::named(Kind::Host, &host.name);
@@ -245,7 +248,8 @@ impl ClusterView {
         hops.take(self.hosts.len()).collect()
     }
 
-    /// Returns the round trip to a peer in microseconds: as measured, or else the sum over all hops, if each is known.
+    /// Returns the round trip to a peer in microseconds: as measured, or else the sum over all
+    /// hops, if each is known.
     #[must_use]
     pub fn round_trip(&self, from: &Host, to: &str) -> Option<u64> {
         let link = from

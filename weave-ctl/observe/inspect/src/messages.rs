@@ -1,4 +1,5 @@
-//! Questions and answers, as commands and hosts exchange them in JSON (control.md 9.1). Keys may be added.
+//! Questions and answers, as commands and hosts exchange them in JSON (control.md 9.1). Keys may be
+//! added.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +12,7 @@ use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict, ProtocolPo
 use weave_api_types::v1::schema;
 use weave_api_types::v1::{Access, Route};
 use weave_doctor::Severity;
-use weave_policy::kubernetes::directory::Directory;
+use weave_policy::kubernetes::directory::ClusterDirectory;
 use weave_policy::workload::{Labels, Port, Workload};
 use weave_types::address::Cidr;
 
@@ -54,7 +55,7 @@ operation!(RunProbe => Outcome, Route::post("/v1/inspect/probe", Access::Operato
 /// Question to another host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
+pub enum InspectRequest {
     /// Asks all hosts. The reply is a [`ClusterView`].
     ClusterQuery(Wanted),
     /// Asks the host with this peer name. The reply is an [`Outcome`].
@@ -100,7 +101,7 @@ pub struct ClusterView {
     /// Services and nodes, if this host is a Kubernetes node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
-    pub kubernetes: Option<Directory>,
+    pub kubernetes: Option<ClusterDirectory>,
 }
 
 /// Host that has not answered.
@@ -244,7 +245,7 @@ impl Finding {
 
     /// Returns `None` for an ID that only a later version knows.
     #[must_use]
-    pub fn code(&self) -> Option<weave_doctor::Code> {
+    pub fn code(&self) -> Option<weave_doctor::FindingCode> {
         self.id.parse().ok()
     }
 }

@@ -63,7 +63,8 @@ impl Container {
         are_known && !self.networks.iter().any(|own| own.includes(other))
     }
 
-    /// Returns a copy whose first addresses are on a network that it shares with `other`, or else on the default network.
+    /// Returns a copy whose first addresses are on a network that it shares with `other`, or else
+    /// on the default network.
     #[must_use]
     pub fn facing(&self, other: &Self) -> Self {
         let mut copy = self.clone();
@@ -82,18 +83,18 @@ impl Container {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use weave_types::network::{Entry, Network, State};
+    use weave_types::network::{Network, NetworkEntry, NetworkStanding};
 
     use super::*;
 
     /// Returns a container with an address in each of these /24 subnets of 10.40.0.0/16.
     fn container(subnets: &[u8]) -> Container {
         let networks = [
-            ("front", 1, State::Active),
-            ("back", 2, State::Active),
-            ("back", 3, State::Superseded),
+            ("front", 1, NetworkStanding::Active),
+            ("back", 2, NetworkStanding::Active),
+            ("back", 3, NetworkStanding::Superseded),
         ];
-        let entries = networks.map(|(name, number, state)| Entry {
+        let entries = networks.map(|(name, number, state)| NetworkEntry {
             network: Network {
                 name: name.parse().unwrap(),
                 subnet: format!("10.40.{number}.0/24").parse().unwrap(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use socket2::{Domain, Protocol, Socket, Type};
 use weave_common::policy::{ICMP, ICMPV6, TCP, UDP};
-use weave_dns_server::client::{self, Mode};
+use weave_dns_server::client::{self, LookupMode};
 use weave_linux::container::Container;
 use weave_linux::{Netlink, Netns, namespaces, underlay};
 use weave_names::search::SearchList;
@@ -15,10 +15,11 @@ use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_types::hostname::Hostname;
 
-use crate::inspector::Asker;
+use crate::inspector::RequestOrigin;
 use crate::messages::{Found, Outcome, Probe, Test};
 
-/// Time for which a connection is awaited. The kernel gives up on a neighbour after 3 s, which tells more than a timeout.
+/// Time for which a connection is awaited. The kernel gives up on a neighbour after 3 s, which
+/// tells more than a timeout.
 const CONNECT: Duration = Duration::from_millis(3500);
 /// Time limit for the answer to a datagram.
 const ANSWER: Duration = Duration::from_millis(700);
@@ -34,14 +35,14 @@ const ECHOES: u8 = 5;
 const MAX_LISTENERS: usize = 256;
 
 /// Settings by which a container looks names up.
-pub(crate) struct Resolver {
+pub(crate) struct ContainerResolver {
     /// Text of its `/etc/hosts`.
     hosts: String,
     pub(crate) servers: Vec<SocketAddr>,
     pub(crate) search: SearchList,
 }
 
-impl Resolver {
+impl ContainerResolver {
     /// Reads the files of a container, or else of this host. A missing file has no entries.
     pub(crate) async fn of(container: Option<Container>) -> anyhow::Result<Self> {
         let read = move |file| match &container {
@@ -78,11 +79,17 @@ impl Resolver {
         all
     }
 
-    /// Looks a name up as a program in the namespace `ns` would. A name that doesn't exist has no addresses.
+    /// Looks a name up as a program in the namespace `ns` would. A name that doesn't exist has no
+    /// addresses.
     ///
     /// # Errors
     /// If no name of the search list has addresses, and a server has failed.
-    pub(crate) async fn look_up(self, ns: &Netns, name: &str, mode: Mode) -> io::Result<Found> {
+    pub(crate) async fn look_up(
+        self,
+        ns: &Netns,
+        name: &str,
+        mode: LookupMode,
+    ) -> io::Result<Found> {
         let addresses = self.fixed_addresses(name);
         if !addresses.is_empty() {
             return Ok(Found {
@@ -113,7 +120,7 @@ fn address_in_hosts_line(line: &str, name: &str) -> Option<IpAddr> {
 async fn first_existing(
     servers: &[SocketAddr],
     names: Vec<String>,
-    mode: Mode,
+    mode: LookupMode,
 ) -> io::Result<Found> {
     let mut result = Ok(Found::default());
     for name in names {
@@ -148,7 +155,8 @@ pub(crate) async fn container_at(
     found.context("cannot find the container's network namespace")
 }
 
-/// Returns the address and the port at which flows count the packets of a test; `None` if it sends none, or only DNS queries.
+/// Returns the address and the port at which flows count the packets of a test; `None` if it sends
+/// none, or only DNS queries.
 pub(crate) fn destination(test: &Test) -> Option<(IpAddr, Port)> {
     match *test {
         Test::Send { to, port } if matches!(port.protocol, TCP | UDP) => Some((to, port)),
@@ -170,14 +178,14 @@ pub(crate) async fn run(
     nl: &Netlink,
     world: &World,
     probe: Probe,
-    asker: Asker,
+    requester: RequestOrigin,
 ) -> anyhow::Result<Outcome> {
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
     let container = if ifindex.is_none() && world.host.contains(&address) {
         // Other hosts could otherwise scan this host's loopback and LAN.
         anyhow::ensure!(
-            asker == Asker::ThisHost,
+            requester == RequestOrigin::ThisHost,
             "a host sends its own probes only for local commands"
         );
         None
@@ -216,7 +224,7 @@ pub(crate) async fn run(
             ns.run(move || match port.protocol {
                 TCP => timed(|| TcpStream::connect_timeout(&target, CONNECT).map(|_| 0)),
                 UDP => timed(|| datagram(target)),
-                _ => echo(to, Size::Smallest),
+                _ => echo(to, EchoSize::Smallest),
             })
             .await?
         }
@@ -225,13 +233,13 @@ pub(crate) async fn run(
         }
         Test::Resolve(name) => {
             name.parse::<Hostname>()?;
-            let found = Resolver::of(container)
+            let found = ContainerResolver::of(container)
                 .await?
-                .look_up(&ns, &name, Mode::Real)
+                .look_up(&ns, &name, LookupMode::Real)
                 .await;
             found.map(|found| Outcome::Resolved(found.addresses))
         }
-        Test::SendLarge(to) => ns.run(move || echo(to, Size::PathMtu)).await?,
+        Test::SendLarge(to) => ns.run(move || echo(to, EchoSize::PathMtu)).await?,
         Test::Listeners(protocol) => {
             ns.run(move || Ok(Outcome::Listeners(listeners(protocol))))
                 .await?
@@ -263,14 +271,14 @@ fn datagram(to: SocketAddr) -> io::Result<u32> {
 
 /// Size of an echo request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Size {
+enum EchoSize {
     Smallest,
     PathMtu,
 }
 
-/// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). A large one is as long as the kernel believes possible,
-/// so it shrinks if the path says "too big".
-fn echo(to: IpAddr, size: Size) -> io::Result<Outcome> {
+/// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). A large one is as long as
+/// the kernel believes possible, so it shrinks if the path says "too big".
+fn echo(to: IpAddr, size: EchoSize) -> io::Result<Outcome> {
     let target = SocketAddr::new(to, 0);
     let id = rand::random::<[u8; 2]>();
     let (protocol, [request, reply], header) = match to {
@@ -284,7 +292,7 @@ fn echo(to: IpAddr, size: Size) -> io::Result<Outcome> {
         socket.connect(&target.into())?;
         socket.set_read_timeout(Some(ANSWER))?;
 
-        bytes = if size == Size::PathMtu {
+        bytes = if size == EchoSize::PathMtu {
             path_mtu(&socket, to)?.min(0xffff) & !1
         } else {
             header + 8
@@ -334,7 +342,8 @@ fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
     Ok(u32::from_ne_bytes(mtu))
 }
 
-/// Returns the addresses of the sockets of this thread's namespace that wait for clients (proc_net(5)).
+/// Returns the addresses of the sockets of this thread's namespace that wait for clients
+/// (proc_net(5)).
 fn listeners(protocol: u8) -> Vec<SocketAddr> {
     use std::io::BufRead as _;
 
@@ -353,7 +362,8 @@ fn listeners(protocol: u8) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Returns the local address in a line of a socket table in `/proc/net`, if the socket is in this state.
+/// Returns the local address in a line of a socket table in `/proc/net`, if the socket is in this
+/// state.
 fn parse_socket(line: &str, state: &str) -> Option<SocketAddr> {
     let mut words = line.split_whitespace();
     let (address, port) = words.nth(1)?.split_once(':')?;

@@ -1,6 +1,10 @@
-//! The task that moves aggregates from the kernel into the [`History`], and gives them their names on the way.
+//! The task that moves aggregates from the kernel into the [`AggregateHistory`], and gives them
+//! their names on the way.
 //!
-//! The kernel counts by address and port. The `Recorder` reads these counts whenever there is new traffic or a query, names both ends from the current containers and their DNS lookups, and keeps the result for an hour. Counts of a container whose labels are not known yet are held back for a few seconds.
+//! The kernel counts by address and port. The `Recorder` reads these counts whenever there is new
+//! traffic or a query, names both ends from the current containers and their DNS lookups, and keeps
+//! the result for an hour. Counts of a container whose labels are not known yet are held back for a
+//! few seconds.
 
 mod naming;
 
@@ -15,39 +19,41 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use weave_common::aggregates::{AggregateCounts, AggregateKey};
 use weave_common::host_ip;
-use weave_dns_server::lookups::{Lookups, Queries};
+use weave_dns_server::lookups::{RecentLookups, UnreportedQueries};
 use weave_dns_server::server::PORT;
 use weave_node::policy::PolicyView;
-use weave_overlay::aggregates::Aggregates;
-use weave_policy::domains::Resolution;
-use weave_policy::explain::Forwarded;
+use weave_overlay::aggregates::AggregateMaps;
+use weave_policy::domains::NameResolution;
+use weave_policy::explain::ForwardedConnection;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 
-use crate::history::{History, KEPT};
-use crate::inspector::Shared;
+use crate::history::{AggregateHistory, KEPT};
+use crate::inspector::InspectorState;
 use crate::messages::{End, Host, Kind, Wanted};
-use naming::Naming;
+use naming::NamingContext;
 
-/// Interval of the readings while there are aggregates. A busy host waits longer, to keep them at a hundredth of its time.
+/// Interval of the readings while there are aggregates. A busy host waits longer, to keep them at a
+/// hundredth of its time.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest pause between readings.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Time for which bytes are counted after a question with [`Wanted::watch`].
 const WATCH: Duration = Duration::from_secs(15);
-/// Time for which counts wait for the labels of a container, which Docker tells only after its start, and their maximum number.
+/// Time for which counts wait for the labels of a container, which Docker tells only after its
+/// start, and their maximum number.
 const UNNAMED: (Duration, usize) = (Duration::from_secs(8), 4096);
 
-pub(crate) enum Query {
+pub(crate) enum RecorderQuery {
     /// Completes the description of this host with its aggregates.
     Aggregates(Wanted, Box<Host>, oneshot::Sender<Host>),
     /// `weave ping` has connected to an address and port.
-    Probed(Sender, IpAddr, Port),
+    Probed(ProbeSender, IpAddr, Port),
 }
 
 /// Origin of a probe.
 #[derive(Clone, Copy)]
-pub(crate) enum Sender {
+pub(crate) enum ProbeSender {
     /// The container behind the port with this interface index.
     Port(u32),
     /// This host, from one of its addresses.
@@ -55,21 +61,22 @@ pub(crate) enum Sender {
 }
 
 /// Counts without names.
-struct Counted {
+struct UnnamedCounts {
     key: AggregateKey,
     counts: AggregateCounts,
     /// Sender, if `weave ping` has made the connection.
-    probe: Option<Sender>,
+    probe: Option<ProbeSender>,
     /// Whether the remote end is the target of a `weave service`, which the port has not judged.
     is_forwarded: bool,
-    /// Whether it consists of DNS queries that this host would send if the container had egress rules.
+    /// Whether it consists of DNS queries that this host would send if the container had egress
+    /// rules.
     is_forwarded_query: bool,
     /// Lookups that have led the container to the remote end.
-    names: Vec<Resolution>,
+    names: Vec<NameResolution>,
     at: Instant,
 }
 
-impl Counted {
+impl UnnamedCounts {
     fn new(key: AggregateKey, counts: AggregateCounts) -> Self {
         Self {
             key,
@@ -84,40 +91,41 @@ impl Counted {
 }
 
 pub(crate) struct Recorder<'a> {
-    daemon: &'a Shared,
+    daemon: &'a InspectorState,
     /// Number of the latest lookup as of the previous reading.
     lookups_read: u64,
     /// Nickname of this host.
     name: String,
     started: Instant,
-    history: History,
-    unnamed: Vec<Counted>,
+    history: AggregateHistory,
+    unnamed: Vec<UnnamedCounts>,
     /// Containers as of the previous reading, for those that have just ended.
     earlier: Option<(Instant, World)>,
 }
 
 impl<'a> Recorder<'a> {
-    pub(crate) fn new(daemon: &'a Shared, name: String) -> Self {
+    pub(crate) fn new(daemon: &'a InspectorState, name: String) -> Self {
         Self {
             daemon,
             lookups_read: 0,
             name,
             started: Instant::now(),
-            history: History::default(),
+            history: AggregateHistory::default(),
             unnamed: Vec::new(),
             earlier: None,
         }
     }
 
     /// Runs for ever.
-    pub(crate) async fn run(mut self, mut queries: mpsc::Receiver<Query>) {
+    pub(crate) async fn run(mut self, mut queries: mpsc::Receiver<RecorderQuery>) {
         loop {
             let Err(error) = self.follow(&mut queries).await;
 
-            // The BPF programs may be loaded later, so try again after a pause, and meanwhile answer queries with the error.
+            // The BPF programs may be loaded later, so try again after a pause, and meanwhile
+            // answer queries with the error.
             let until = Instant::now() + 2 * INTERVAL;
             while let Ok(Some(query)) = timeout_at(until, queries.recv()).await {
-                if let Query::Aggregates(_, mut host, answer) = query {
+                if let RecorderQuery::Aggregates(_, mut host, answer) = query {
                     host.gaps.push(format!("nothing is counted: {error:#}"));
                     let _ = answer.send(*host);
                 }
@@ -126,11 +134,15 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    async fn follow(&mut self, queries: &mut mpsc::Receiver<Query>) -> anyhow::Result<Infallible> {
-        let mut aggregates = Aggregates::open(&self.daemon.host.config().paths.bpf_dir)?;
+    async fn follow(
+        &mut self,
+        queries: &mut mpsc::Receiver<RecorderQuery>,
+    ) -> anyhow::Result<Infallible> {
+        let mut aggregates = AggregateMaps::open(&self.daemon.host.config().paths.bpf_dir)?;
         let news = weave_linux::descriptors::watch_readable(aggregates.news()?)?;
 
-        // Discard what was counted before the start, as it is no longer known who had those addresses.
+        // Discard what was counted before the start, as it is no longer known who had those
+        // addresses.
         block_in_place(|| aggregates.read(false))?;
 
         let mut watched_until = Instant::now();
@@ -139,7 +151,8 @@ impl<'a> Recorder<'a> {
             let woken = async {
                 sleep((100 * cost).clamp(PAUSE, INTERVAL)).await;
                 if self.unnamed.is_empty() {
-                    let queries = OptionFuture::from(self.lookups().map(Lookups::wait_for_queries));
+                    let queries =
+                        OptionFuture::from(self.lookups().map(RecentLookups::wait_for_queries));
                     tokio::select! {
                         ready = news.readable() => ready?.clear_ready(),
                         Some(()) = queries => {}
@@ -156,13 +169,13 @@ impl<'a> Recorder<'a> {
 
             let at = Instant::now();
             match query {
-                Some(Query::Aggregates(Wanted { watch: true, .. }, ..)) => {
+                Some(RecorderQuery::Aggregates(Wanted { watch: true, .. }, ..)) => {
                     watched_until = at + WATCH
                 }
-                Some(Query::Probed(sender, to, Port { protocol, number })) => {
+                Some(RecorderQuery::Probed(sender, to, Port { protocol, number })) => {
                     let ifindex = match sender {
-                        Sender::Port(ifindex) => ifindex,
-                        Sender::Host(_) => 0,
+                        ProbeSender::Port(ifindex) => ifindex,
+                        ProbeSender::Host(_) => 0,
                     };
                     let key = AggregateKey {
                         remote: host_ip(to),
@@ -171,9 +184,9 @@ impl<'a> Recorder<'a> {
                         protocol,
                         flags: AggregateKey::OUTBOUND,
                     };
-                    self.unnamed.push(Counted {
+                    self.unnamed.push(UnnamedCounts {
                         probe: Some(sender),
-                        ..Counted::new(key, AggregateCounts::default())
+                        ..UnnamedCounts::new(key, AggregateCounts::default())
                     });
                 }
                 _ => {}
@@ -182,7 +195,7 @@ impl<'a> Recorder<'a> {
             self.read(&mut aggregates, watched_until).await?;
             cost = at.elapsed();
 
-            if let Some(Query::Aggregates(wanted, mut host, answer)) = query {
+            if let Some(RecorderQuery::Aggregates(wanted, mut host, answer)) = query {
                 let now = self.started.elapsed().as_secs();
                 let seconds = wanted.flows.unwrap_or(0).min(KEPT);
                 let (aggregates, lost) = self.history.since(now, seconds);
@@ -196,15 +209,15 @@ impl<'a> Recorder<'a> {
 
     async fn read(
         &mut self,
-        aggregates: &mut Aggregates,
+        aggregates: &mut AggregateMaps,
         watched_until: Instant,
     ) -> anyhow::Result<()> {
         let is_watched = Instant::now() < watched_until;
-        let latest_lookup = self.lookups().map_or(0, Lookups::serial);
+        let latest_lookup = self.lookups().map_or(0, RecentLookups::serial);
         let reading = block_in_place(|| aggregates.read(is_watched))?;
         let queries = self
             .lookups()
-            .map(Lookups::take_queries)
+            .map(RecentLookups::take_queries)
             .unwrap_or_default();
 
         let at = Instant::now();
@@ -214,7 +227,7 @@ impl<'a> Recorder<'a> {
 
         let forwarded = (self.daemon.forwarded)();
         for (key, counts) in reading.counted {
-            let counted = Counted::new(key, counts);
+            let counted = UnnamedCounts::new(key, counts);
             all.extend(
                 forwarded
                     .iter()
@@ -228,7 +241,8 @@ impl<'a> Recorder<'a> {
         }
 
         let mut world = with_ended(*self.daemon.node.policy_view().await?, &all, &queries);
-        // The recorded lookups have only outside names, so a denied connection to a container needs the kernel's resolutions.
+        // The recorded lookups have only outside names, so a denied connection to a container needs
+        // the kernel's resolutions.
         if all.iter().any(|counted| {
             counted.is_at_client()
                 && counted.is_denied()
@@ -242,8 +256,9 @@ impl<'a> Recorder<'a> {
             _ => World::default(),
         };
 
-        // Exclude only the contacted addresses on unjoined networks. The others may be the reason for a denial at a published port.
-        let contacted: BTreeSet<_> = all.iter().map(Counted::remote).collect();
+        // Exclude only the contacted addresses on unjoined networks. The others may be the reason
+        // for a denial at a published port.
+        let contacted: BTreeSet<_> = all.iter().map(UnnamedCounts::remote).collect();
         for snapshot in [&mut world, &mut earlier] {
             snapshot.exclude_unjoined(|address| contacted.contains(&address));
         }
@@ -251,7 +266,7 @@ impl<'a> Recorder<'a> {
         block_in_place(|| self.add_lookups(&mut all, &mut world, &earlier));
         self.lookups_read = latest_lookup;
 
-        let naming = Naming {
+        let naming = NamingContext {
             worlds: [&world, &earlier],
             host: &self.name,
         };
@@ -302,12 +317,13 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    fn lookups(&self) -> Option<&'a Lookups> {
+    fn lookups(&self) -> Option<&'a RecentLookups> {
         Some(self.daemon.dns.as_ref()?.lookups())
     }
 
-    /// Adds the lookups that have led to outside servers to the counts, and to the snapshot that explains their verdicts.
-    fn add_lookups(&self, all: &mut [Counted], world: &mut World, earlier: &World) {
+    /// Adds the lookups that have led to outside servers to the counts, and to the snapshot that
+    /// explains their verdicts.
+    fn add_lookups(&self, all: &mut [UnnamedCounts], world: &mut World, earlier: &World) {
         let Some(dns) = &self.daemon.dns else { return };
         for counted in all.iter_mut().filter(|counted| counted.is_at_client()) {
             if world.workload(counted.remote()).is_some() {
@@ -355,8 +371,8 @@ fn with_ended(
     PolicyView {
         mut world, ended, ..
     }: PolicyView,
-    all: &[Counted],
-    queries: &[Queries],
+    all: &[UnnamedCounts],
+    queries: &[UnreportedQueries],
 ) -> World {
     let mut ports: BTreeSet<_> = all.iter().map(|counted| counted.key.ifindex).collect();
     let primaries: Vec<_> = ports
@@ -375,8 +391,9 @@ fn with_ended(
     world
 }
 
-/// Returns the same counts for the target of a service, if they are those of its client. Both steps need a rule.
-fn behind(service: &Forwarded, counted: &Counted) -> Option<Counted> {
+/// Returns the same counts for the target of a service, if they are those of its client. Both steps
+/// need a rule.
+fn behind(service: &ForwardedConnection, counted: &UnnamedCounts) -> Option<UnnamedCounts> {
     let is_meant = service.frontend == (counted.remote(), counted.key.port).into()
         && service.protocol == counted.key.protocol;
     let key = AggregateKey {
@@ -385,8 +402,8 @@ fn behind(service: &Forwarded, counted: &Counted) -> Option<Counted> {
         ..counted.key
     };
 
-    (is_meant && counted.is_at_client() && !counted.is_denied()).then(|| Counted {
+    (is_meant && counted.is_at_client() && !counted.is_denied()).then(|| UnnamedCounts {
         is_forwarded: true,
-        ..Counted::new(key, counted.counts)
+        ..UnnamedCounts::new(key, counted.counts)
     })
 }

@@ -12,7 +12,7 @@ const SHORT_ID: usize = 12;
 
 /// Reason why a name selects nothing.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Unresolved {
+pub enum UnresolvedName {
     Unknown,
     /// Several namespaces or hosts have the name. These are the names that tell them apart.
     Ambiguous(Vec<String>),
@@ -25,7 +25,8 @@ impl Container {
         self.addresses.contains(&address) || self.former_addresses.contains(&address)
     }
 
-    /// Returns the names by which a client may look this container up, if a command calls it `text`; none for an address.
+    /// Returns the names by which a client may look this container up, if a command calls it
+    /// `text`; none for an address.
     #[must_use]
     pub fn lookup_names(&self, text: &str) -> Vec<String> {
         if text.parse::<IpAddr>().is_ok() {
@@ -62,7 +63,8 @@ impl Container {
             .any(|own| own.eq_ignore_ascii_case(name))
     }
 
-    /// Returns whether this is the container's own name, as opposed to one that it shares with replicas.
+    /// Returns whether this is the container's own name, as opposed to one that it shares with
+    /// replicas.
     fn has_own_name(&self, name: &str) -> bool {
         let name = name
             .strip_prefix(&format!("{}/", self.end.namespace))
@@ -103,8 +105,9 @@ impl ClusterView {
             && strip_domain(text, &self.domain).is_none()
     }
 
-    /// Returns the containers with the addresses that a client has got for a name, and their replicas of that name. DNS leaves out
-    /// those that are paused or cut off, but a test should tell about them.
+    /// Returns the containers with the addresses that a client has got for a name, and their
+    /// replicas of that name. DNS leaves out those that are paused or cut off, but a test should
+    /// tell about them.
     #[must_use]
     pub fn containers_behind(&self, text: &str, addresses: &[IpAddr]) -> Vec<Container> {
         let services: BTreeSet<_> = self
@@ -114,7 +117,8 @@ impl ClusterView {
             .collect();
         let name = self.without_domain(text);
 
-        // Containers that only share the label `app` with the one of that name are not its replicas.
+        // Containers that only share the label `app` with the one of that name are not its
+        // replicas.
         let is_own_name = self
             .containers()
             .any(|container| container.has_any_address(addresses) && container.has_own_name(name));
@@ -133,8 +137,8 @@ impl ClusterView {
             .collect()
     }
 
-    /// Finds a host by nickname, peer name or weave address, optionally after `host:`. It is described like a container,
-    /// of [`Kind::Host`].
+    /// Finds a host by nickname, peer name or weave address, optionally after `host:`. It is
+    /// described like a container, of [`Kind::Host`].
     #[must_use]
     pub fn host_called(&self, text: &str) -> Option<Container> {
         let text = self.without_domain(text.strip_prefix("host:").unwrap_or(text));
@@ -153,8 +157,9 @@ impl ClusterView {
         })
     }
 
-    /// Tells a name that no host has from one that several have. These are listed as `NICKNAME(PEER)`.
-    fn unknown_or_shared(&self, text: &str) -> Unresolved {
+    /// Tells a name that no host has from one that several have. These are listed as
+    /// `NICKNAME(PEER)`.
+    fn unknown_or_shared(&self, text: &str) -> UnresolvedName {
         let nickname = text.strip_prefix("host:").unwrap_or(text);
         let peers: Vec<_> = self
             .names()
@@ -163,13 +168,14 @@ impl ClusterView {
             .collect();
 
         if peers.is_empty() {
-            Unresolved::Unknown
+            UnresolvedName::Unknown
         } else {
-            Unresolved::Ambiguous(peers)
+            UnresolvedName::Ambiguous(peers)
         }
     }
 
-    /// Returns the containers that a name selects as a filter: those that have it, or whose namespace, network or host has it.
+    /// Returns the containers that a name selects as a filter: those that have it, or whose
+    /// namespace, network or host has it.
     #[must_use]
     pub fn select(&self, text: &str) -> Vec<&Container> {
         let name = self.without_domain(text);
@@ -194,16 +200,22 @@ impl ClusterView {
             .collect()
     }
 
-    /// Returns what a name means as one end of a connection: a container, all replicas of a service, or else a host.
+    /// Returns what a name means as one end of a connection: a container, all replicas of a
+    /// service, or else a host.
     ///
-    /// If several namespaces have the name, `near` wins, then a container's own name, then a container on this host.
+    /// If several namespaces have the name, `near` wins, then a container's own name, then a
+    /// container on this host.
     ///
     /// # Errors
     /// Fails if nothing has the name, or if it remains ambiguous.
-    pub fn resolve(&self, text: &str, near: Option<&str>) -> Result<Vec<Container>, Unresolved> {
+    pub fn resolve(
+        &self,
+        text: &str,
+        near: Option<&str>,
+    ) -> Result<Vec<Container>, UnresolvedName> {
         // As for a resolver, a final dot rules out the local domain.
         if text.ends_with('.') && self.looks_outside(text) {
-            return Err(Unresolved::Unknown);
+            return Err(UnresolvedName::Unknown);
         }
 
         let name = self.without_domain(text);
@@ -231,7 +243,7 @@ impl ClusterView {
                 .iter()
                 .map(|container| format!("{}/{}", container.end.namespace, container.end.service))
                 .collect();
-            return Err(Unresolved::Ambiguous(qualified.into_iter().collect()));
+            return Err(UnresolvedName::Ambiguous(qualified.into_iter().collect()));
         }
 
         if found.iter().any(|container| container.has_own_name(name)) {
@@ -301,8 +313,11 @@ mod tests {
             assert_eq!(resolve(text, None), Ok(expected.to_owned()), "{text}");
         }
         assert_eq!(resolve("db", Some("blog")), Ok("db-3".to_owned()));
-        assert!(matches!(resolve("db", None), Err(Unresolved::Ambiguous(_))));
-        assert_eq!(resolve("22", None), Err(Unresolved::Unknown));
+        assert!(matches!(
+            resolve("db", None),
+            Err(UnresolvedName::Ambiguous(_))
+        ));
+        assert_eq!(resolve("22", None), Err(UnresolvedName::Unknown));
         assert_eq!(view.select("shop").len(), 2);
     }
 

@@ -1,9 +1,10 @@
-//! Kubernetes Services and nodes as network policy sees them: after kube-proxy has translated a connection. No I/O.
+//! Kubernetes Services and nodes as network policy sees them: after kube-proxy has translated a
+//! connection. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use weave_policy::kubernetes::directory::{Directory, NodePort, Service};
+use weave_policy::kubernetes::directory::{ClusterDirectory, NodePort, Service};
 use weave_policy::workload::{Port, has_ports};
 
 use crate::messages::{ClusterView, Container, End, FlowAggregate, Kind};
@@ -13,7 +14,7 @@ const MAX_ALIASES: usize = 8;
 
 /// Where a pod's connection to a Service goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Call {
+pub struct ServiceCall {
     /// `NAMESPACE/NAME` of the Service.
     pub service: String,
     /// ClusterIPs to which the pod connects; none if the Service is headless.
@@ -28,17 +29,22 @@ pub struct Call {
 
 /// Reason why no connection to a Service can work.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Broken {
+pub struct BrokenService {
     pub what: String,
     /// Command that shows more.
     pub run: String,
 }
 
 impl ClusterView {
-    /// Returns the call that a pod in the namespace `near` makes when it connects to a name or address; `None` unless
-    /// that is a Service's.
+    /// Returns the call that a pod in the namespace `near` makes when it connects to a name or
+    /// address; `None` unless that is a Service's.
     #[must_use]
-    pub fn call(&self, text: &str, near: &str, port: Port) -> Option<Result<Call, Broken>> {
+    pub fn call(
+        &self,
+        text: &str,
+        near: &str,
+        port: Port,
+    ) -> Option<Result<ServiceCall, BrokenService>> {
         let Some(service) = self.kubernetes.as_ref()?.resolve(text, near) else {
             return self.in_other_namespace(text, near, port).map(Err);
         };
@@ -50,8 +56,9 @@ impl ClusterView {
         Some(call(service, text.parse().ok(), port))
     }
 
-    /// Explains that a short name is only that of another namespace's Service, which the pod's resolver does not find.
-    fn in_other_namespace(&self, text: &str, near: &str, port: Port) -> Option<Broken> {
+    /// Explains that a short name is only that of another namespace's Service, which the pod's
+    /// resolver does not find.
+    fn in_other_namespace(&self, text: &str, near: &str, port: Port) -> Option<BrokenService> {
         let mut services = self.kubernetes.as_ref()?.services.iter();
         let Service { namespace, .. } = services.find(|service| service.name == text)?;
 
@@ -63,7 +70,7 @@ impl ClusterView {
             return None;
         }
 
-        Some(Broken {
+        Some(BrokenService {
             what: format!(
                 "the namespace {near} has no Service {text}; its pods must write {text}.{namespace}"
             ),
@@ -73,7 +80,8 @@ impl ClusterView {
         })
     }
 
-    /// Returns the name for which a Service of the type `ExternalName` stands, and any other text unchanged.
+    /// Returns the name for which a Service of the type `ExternalName` stands, and any other text
+    /// unchanged.
     #[must_use]
     pub fn follow_aliases<'a>(&'a self, text: &'a str, near: &str) -> &'a str {
         std::iter::successors(Some(text), |name| {
@@ -92,7 +100,11 @@ impl ClusterView {
     ///
     /// # Errors
     /// If there is none.
-    pub fn backends_for(&self, call: &Call, client: &Container) -> Result<Vec<SocketAddr>, Broken> {
+    pub fn backends_for(
+        &self,
+        call: &ServiceCall,
+        client: &Container,
+    ) -> Result<Vec<SocketAddr>, BrokenService> {
         let node_of = |address| match self.holder(address) {
             Some(pod) => Some(&pod.host),
             None => Some(&self.kubernetes.as_ref()?.node(address)?.0.name),
@@ -104,7 +116,7 @@ impl ClusterView {
         {
             backends.retain(|backend| node_of(backend.ip()).is_none_or(|node| node == home));
             if backends.is_empty() {
-                return Err(Broken {
+                return Err(BrokenService {
                     what: format!(
                         "the Service {} has internalTrafficPolicy: Local, and no ready endpoint on {home}",
                         call.service
@@ -119,8 +131,9 @@ impl ClusterView {
         Ok(backends)
     }
 
-    /// Returns the aggregates with the ends that network policy judges, and a warning for each call that it cannot follow, with the caller. A
-    /// call to a Service counts as one to each of its backends, since the next one may go to any.
+    /// Returns the aggregates with the ends that network policy judges, and a warning for each call
+    /// that it cannot follow, with the caller. A call to a Service counts as one to each of its
+    /// backends, since the next one may go to any.
     #[must_use]
     pub fn judged(&self) -> (Vec<FlowAggregate>, BTreeSet<(End, String)>) {
         let mut warnings = BTreeSet::new();
@@ -180,11 +193,12 @@ impl ClusterView {
         (direct, warnings)
     }
 
-    /// Returns whether connections from a pod's own node may be those of outside clients of a NodePort, which need a rule. They
-    /// look like the node's own. The calls of pods to that port look the same, but are known from their other end.
+    /// Returns whether connections from a pod's own node may be those of outside clients of a
+    /// NodePort, which need a rule. They look like the node's own. The calls of pods to that port
+    /// look the same, but are known from their other end.
     fn may_be_masqueraded(
         &self,
-        directory: &Directory,
+        directory: &ClusterDirectory,
         aggregate: &FlowAggregate,
         all: &[FlowAggregate],
     ) -> bool {
@@ -215,9 +229,13 @@ impl ClusterView {
         aggregate.connections > by_pods
     }
 
-    /// Returns the connections that another node opens for a client of its NodePort. A backend on that node counts them as
-    /// its host's, but they need a rule.
-    fn passed_on(&self, directory: &Directory, aggregate: &FlowAggregate) -> Vec<FlowAggregate> {
+    /// Returns the connections that another node opens for a client of its NodePort. A backend on
+    /// that node counts them as its host's, but they need a rule.
+    fn passed_on(
+        &self,
+        directory: &ClusterDirectory,
+        aggregate: &FlowAggregate,
+    ) -> Vec<FlowAggregate> {
         let Some(node_port) = node_port(directory, aggregate).filter(|port| !port.is_local) else {
             return Vec::new();
         };
@@ -236,7 +254,7 @@ impl ClusterView {
     /// Returns an aggregate with a backend as its server.
     fn redirected(
         &self,
-        directory: &Directory,
+        directory: &ClusterDirectory,
         aggregate: &FlowAggregate,
         backend: &SocketAddr,
     ) -> FlowAggregate {
@@ -251,7 +269,7 @@ impl ClusterView {
     }
 
     /// Returns the end of an aggregate that has this address now.
-    fn end_at(&self, directory: &Directory, address: IpAddr) -> End {
+    fn end_at(&self, directory: &ClusterDirectory, address: IpAddr) -> End {
         let end = self.holder(address).map_or_else(
             || End::named(Kind::Outside, &address),
             |pod| pod.end.clone(),
@@ -261,12 +279,17 @@ impl ClusterView {
     }
 }
 
-/// Returns where a connection to a port of a Service goes. `address` is the ClusterIP, if the user has chosen one.
-fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, Broken> {
+/// Returns where a connection to a port of a Service goes. `address` is the ClusterIP, if the user
+/// has chosen one.
+fn call(
+    service: &Service,
+    address: Option<IpAddr>,
+    port: Port,
+) -> Result<ServiceCall, BrokenService> {
     let Service {
         namespace, name, ..
     } = service;
-    let broken = |why: &str| Broken {
+    let broken = |why: &str| BrokenService {
         what: format!("the Service {namespace}/{name} {why}"),
         run: format!("kubectl -n {namespace} describe service {name}"),
     };
@@ -298,7 +321,7 @@ fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, 
         return Err(broken("has no ready endpoint"));
     }
 
-    Ok(Call {
+    Ok(ServiceCall {
         service: format!("{namespace}/{name}"),
         frontends,
         is_by_name: address.is_none(),
@@ -307,15 +330,18 @@ fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, 
     })
 }
 
-fn node_port<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<&'a NodePort> {
+fn node_port<'a>(
+    directory: &'a ClusterDirectory,
+    aggregate: &FlowAggregate,
+) -> Option<&'a NodePort> {
     directory
         .node_ports_at(aggregate.to.address?, aggregate.port)
         .next()
 }
 
-/// Returns false for a pod outside the namespace of the aggregate's Service. A tenant could otherwise get a rule for any pod, by
-/// making it a backend after the call.
-fn is_own_backend(directory: &Directory, aggregate: &FlowAggregate, backend: &End) -> bool {
+/// Returns false for a pod outside the namespace of the aggregate's Service. A tenant could
+/// otherwise get a rule for any pod, by making it a backend after the call.
+fn is_own_backend(directory: &ClusterDirectory, aggregate: &FlowAggregate, backend: &End) -> bool {
     let to = &aggregate.to;
     let namespace = match node_port(directory, aggregate) {
         _ if to.kind == Kind::Service => Some(&to.namespace),
@@ -327,8 +353,12 @@ fn is_own_backend(directory: &Directory, aggregate: &FlowAggregate, backend: &En
     backend.kind != Kind::Container || namespace == Some(&backend.namespace)
 }
 
-/// Returns the present backends of the aggregate's server; `None` unless the client's node translates it.
-fn backends<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<&'a [SocketAddr]> {
+/// Returns the present backends of the aggregate's server; `None` unless the client's node
+/// translates it.
+fn backends<'a>(
+    directory: &'a ClusterDirectory,
+    aggregate: &FlowAggregate,
+) -> Option<&'a [SocketAddr]> {
     let to = &aggregate.to;
     let service = match to.kind {
         Kind::Service => directory.service(&to.namespace, &to.name),
@@ -342,8 +372,9 @@ fn backends<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<&
     Some(port.map_or(&[], |port| port.backends.as_slice()))
 }
 
-/// Names an end that is no pod. A pod's own node is a node like any other, as the pod may run elsewhere tomorrow.
-fn node_or_address(directory: &Directory, end: End) -> End {
+/// Names an end that is no pod. A pod's own node is a node like any other, as the pod may run
+/// elsewhere tomorrow.
+fn node_or_address(directory: &ClusterDirectory, end: End) -> End {
     let address = match end.address {
         Some(address) if end.kind != Kind::Container => address,
         _ => return end,
@@ -375,7 +406,8 @@ mod tests {
         }
     }
 
-    /// Returns a cluster with the API server on the node h1, and with the pods `web-1` and `canary-1`.
+    /// Returns a cluster with the API server on the node h1, and with the pods `web-1` and
+    /// `canary-1`.
     fn cluster(aggregates: Vec<FlowAggregate>) -> ClusterView {
         let service = |namespace: &str, name: &str, address: &str, number, backends: &[&str]| {
             let ports = json!([{"port": tcp(number), "node_port": 30000, "backends": backends}]);

@@ -1,6 +1,9 @@
 //! Network policies that allow exactly the aggregates that were seen. No I/O.
 //!
-//! `suggest` writes one NetworkPolicy for each service, and a ClusterNetworkPolicy for the domains that it connects to. Traffic that no rule can or should allow gets a warning instead. The documents are then parsed again and checked against the observed traffic; a `Suggestion` holds the result.
+//! `suggest` writes one NetworkPolicy for each service, and a ClusterNetworkPolicy for the domains
+//! that it connects to. Traffic that no rule can or should allow gets a warning instead. The
+//! documents are then parsed again and checked against the observed traffic; a `Suggestion` holds
+//! the result.
 
 mod domains;
 mod workloads;
@@ -12,9 +15,9 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::json;
 use weave_common::policy::TCP;
-use weave_policy::domains::{Resolution, is_metadata, is_public};
+use weave_policy::domains::{NameResolution, is_metadata, is_public};
 use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
-use weave_policy::world::{Holder, World};
+use weave_policy::world::{AddressHolder, World};
 use weave_policy::{PolicyError, yaml};
 
 use crate::merge::some_of;
@@ -31,7 +34,8 @@ const MAX_NAME: usize = 50;
 pub struct Suggestion {
     /// Documents in YAML: one for each service, and another if it connects to domains.
     pub documents: Vec<String>,
-    /// Values of the label `weave.egress` that allow the same egress, by the services that connect to domains.
+    /// Values of the label `weave.egress` that allow the same egress, by the services that connect
+    /// to domains.
     pub labels: BTreeMap<String, String>,
     /// Number of observed aggregates that the documents were found to allow.
     pub checked: usize,
@@ -44,8 +48,9 @@ pub struct Suggestion {
 /// Ports by the peer of a rule in YAML.
 type Rules = BTreeMap<String, BTreeSet<Port>>;
 
-/// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed ones of `aggregates`. `exported`
-/// are the ports that `weave service` or Docker opens to everybody, and `running` all containers that a selector could match.
+/// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed
+/// ones of `aggregates`. `exported` are the ports that `weave service` or Docker opens to
+/// everybody, and `running` all containers that a selector could match.
 ///
 /// # Errors
 /// Fails if a name or label is not valid in a document.
@@ -133,7 +138,8 @@ fn write(
     }
 
     let mut covered = Vec::new();
-    // Traffic that is no evidence of need. Another replica, or a call through a Service, may still give it a rule.
+    // Traffic that is no evidence of need. Another replica, or a call through a Service, may still
+    // give it a rule.
     let mut unproven = Vec::new();
     for aggregate in aggregates.iter().filter(|aggregate| !aggregate.denied) {
         let mut is_covered = false;
@@ -402,7 +408,7 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
             labels: end.all_labels(),
             ..Workload::default()
         });
-        world.set_holder(&[address], Some(&Holder { workload, instance }));
+        world.set_holder(&[address], Some(&AddressHolder { workload, instance }));
     }
 
     let mut world = world.finish();
@@ -416,7 +422,7 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
             let name = aggregate.to.name.clone();
             world.add_resolution(
                 *client,
-                Resolution {
+                NameResolution {
                     address,
                     name,
                     is_local: false,

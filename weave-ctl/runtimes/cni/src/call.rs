@@ -1,17 +1,18 @@
-//! Invocation of the CNI or netavark plugin, as the plugin program forwards it to the daemon (control.md 5.2).
+//! Invocation of the CNI or netavark plugin, as the plugin program forwards it to the daemon
+//! (control.md 5.2).
 
 use std::collections::BTreeMap;
 
 /// Environment variables and standard input of the program.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Call<'a> {
+pub struct PluginCall<'a> {
     variables: BTreeMap<&'a str, &'a str>,
     pub(crate) input: &'a [u8],
 }
 
-impl<'a> Call<'a> {
-    /// Parses a request body: any number of variables `NAME=VALUE`, each ended by a NUL byte, then one more NUL byte,
-    /// then the standard input. Returns `None` if the body is malformed.
+impl<'a> PluginCall<'a> {
+    /// Parses a request body: any number of variables `NAME=VALUE`, each ended by a NUL byte, then
+    /// one more NUL byte, then the standard input. Returns `None` if the body is malformed.
     #[must_use]
     pub fn parse(mut body: &'a [u8]) -> Option<Self> {
         let mut variables = BTreeMap::new();
@@ -46,7 +47,7 @@ mod tests {
 
     #[test]
     fn variables_and_input_are_separated() {
-        let call = Call::parse(b"CNI_COMMAND=ADD\0CNI_ARGS=A=1;B=2\0\0{\"a\": 1}\0").unwrap();
+        let call = PluginCall::parse(b"CNI_COMMAND=ADD\0CNI_ARGS=A=1;B=2\0\0{\"a\": 1}\0").unwrap();
         assert_eq!(call.variable("CNI_COMMAND"), "ADD");
         assert_eq!(call.variable("CNI_ARGS"), "A=1;B=2");
         assert_eq!(
@@ -54,7 +55,7 @@ mod tests {
             ("", &b"{\"a\": 1}\0"[..])
         );
         for damaged in [&b""[..], b"A=1", b"A=1\0", b"A\0\0", b"A=\xff\0\0"] {
-            assert_eq!(Call::parse(damaged), None, "{damaged:?}");
+            assert_eq!(PluginCall::parse(damaged), None, "{damaged:?}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Network configuration of a CNI plugin (control.md 5.3). A value `null` is the same as a missing one, except that a
-//! list of attachments is then empty.
+//! Network configuration of a CNI plugin (control.md 5.3). A value `null` is the same as a missing
+//! one, except that a list of attachments is then empty.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use weave_types::address::Cidr;
 use weave_types::network::{self, GatewayChoice, Network, NetworkName, NetworkSpec};
 
-use crate::error::{CniError, Code};
+use crate::error::{CniError, CniErrorCode};
 
 /// Configuration of one plugin, with the fields that runtimes add to it.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -43,7 +43,8 @@ pub struct Config {
         deserialize_with = "list"
     )]
     pub(crate) valid_attachments: Option<Vec<ValidAttachment>>,
-    /// The same list under the name that the specification had at first. libcni 1.2.3 and later send both.
+    /// The same list under the name that the specification had at first. libcni 1.2.3 and later
+    /// send both.
     #[serde(rename = "cni.dev/attachments", default, deserialize_with = "list")]
     pub(crate) attachments: Option<Vec<ValidAttachment>>,
 }
@@ -57,19 +58,21 @@ impl Config {
             .filter(|text| !text.is_empty())
             .map(Cidr::parse_subnet)
             .transpose()
-            .map_err(|error| Code::Config.error(format!("ipam.subnet: {error}")))
+            .map_err(|error| CniErrorCode::Config.error(format!("ipam.subnet: {error}")))
     }
 
     /// Returns the named network that containers join; `None` for the default network.
     pub(crate) fn network_spec(&self) -> Result<Option<NetworkSpec>, CniError> {
         match self.network.as_deref() {
-            None | Some(network::DEFAULT) if self.internal == Some(true) => Err(Code::Config
-                .error("only a named network can be internal: add the option \"network\"")),
+            None | Some(network::DEFAULT) if self.internal == Some(true) => {
+                Err(CniErrorCode::Config
+                    .error("only a named network can be internal: add the option \"network\""))
+            }
             None | Some(network::DEFAULT) => Ok(None),
             Some(name) => Ok(Some(NetworkSpec {
                 name: name
                     .parse::<NetworkName>()
-                    .map_err(|error| Code::Config.error(error))?,
+                    .map_err(|error| CniErrorCode::Config.error(error))?,
                 subnet: self.subnet()?,
                 internal: self.internal,
                 gateway: GatewayChoice::Automatic,
@@ -122,7 +125,8 @@ impl Config {
     }
 }
 
-/// Reads a list of attachments. `null` counts as an empty list, because Go writes empty lists that way.
+/// Reads a list of attachments. `null` counts as an empty list, because Go writes empty lists that
+/// way.
 fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
     Ok(Some(Option::deserialize(from)?.unwrap_or_default()))
 }
@@ -158,7 +162,8 @@ pub(crate) struct RuntimeConfig {
     pub(crate) annotations: Option<BTreeMap<String, String>>,
 }
 
-/// Value of the capability `bandwidth`: rates in bits per second, bursts in bits. containerd capitalises the keys.
+/// Value of the capability `bandwidth`: rates in bits per second, bursts in bits. containerd
+/// capitalises the keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Bandwidth {
@@ -173,8 +178,8 @@ pub(crate) struct Bandwidth {
 }
 
 impl Config {
-    /// Returns the rate in bits per second and the burst in bytes, of traffic to the container and from it. A value
-    /// that is not set is 0.
+    /// Returns the rate in bits per second and the burst in bytes, of traffic to the container and
+    /// from it. A value that is not set is 0.
     #[must_use]
     pub fn bandwidth(&self) -> [(u64, u64); 2] {
         let runtime = self.runtime_config.as_ref();
@@ -182,8 +187,8 @@ impl Config {
             .and_then(|runtime| runtime.bandwidth)
             .unwrap_or_default();
 
-        // Kubernetes has no setting for bursts. Its runtimes pass a huge placeholder, with which hundreds of megabytes
-        // would escape the limit.
+        // Kubernetes has no setting for bursts. Its runtimes pass a huge placeholder, with which
+        // hundreds of megabytes would escape the limit.
         [
             (given.ingress_rate, given.ingress_burst),
             (given.egress_rate, given.egress_burst),
@@ -195,7 +200,8 @@ impl Config {
     }
 }
 
-/// Field `args` of the configuration: labels, and an older way than [`RuntimeConfig`] to choose addresses.
+/// Field `args` of the configuration: labels, and an older way than [`RuntimeConfig`] to choose
+/// addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct Args {
     pub(crate) cni: Option<CniArgs>,

@@ -22,7 +22,8 @@ const NETAVARK_DIRS: [&str; 4] = [
     "/usr/lib/netavark",
 ];
 
-/// Returns whether the network configuration is in use and needs [`PORTMAP`], and the directory of weave's plugin lacks it.
+/// Returns whether the network configuration is in use and needs [`PORTMAP`], and the directory of
+/// weave's plugin lacks it.
 #[must_use]
 pub fn missing_portmap() -> bool {
     // The DaemonSet mounts the node's directories below /host.
@@ -39,8 +40,8 @@ fn lacks_portmap(root: &str) -> bool {
         .collect();
     let has = |name: &str| plugins.iter().any(|plugin| plugin == name);
 
-    // Weave Net writes its files unasked, and podman 5 needs only a copy of the program. A runtime that uses the configuration has
-    // other plugins too, such as `loopback`.
+    // Weave Net writes its files unasked, and podman 5 needs only a copy of the program. A runtime
+    // that uses the configuration has other plugins too, such as `loopback`.
     let is_for_netavark = NETAVARK_DIRS
         .iter()
         .any(|directory| Path::new(&format!("{root}{directory}/weave")).exists());

@@ -4,11 +4,11 @@ use serde_json::json;
 use weave_linux::NetError;
 use weave_node::RequestError;
 
-use super::version::Version;
+use super::version::CniVersion;
 
 /// Error numbers of the CNI specification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Code {
+pub enum CniErrorCode {
     /// The configured version is not supported.
     IncompatibleVersion = 1,
     /// An option of the configuration is not supported.
@@ -31,13 +31,13 @@ pub enum Code {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{msg}")]
 pub struct CniError {
-    pub code: Code,
+    pub code: CniErrorCode,
     pub msg: String,
     /// Additional explanation; may be empty.
     pub details: String,
 }
 
-impl Code {
+impl CniErrorCode {
     /// Returns an error with this code, and without details.
     pub fn error(self, msg: impl ToString) -> CniError {
         CniError {
@@ -51,7 +51,7 @@ impl Code {
 impl CniError {
     /// Formats the error for a runtime.
     #[must_use]
-    pub fn to_json(&self, version: Version) -> String {
+    pub fn to_json(&self, version: CniVersion) -> String {
         let mut object = json!({
             "cniVersion": version.text(),
             "code": self.code as u32,
@@ -71,9 +71,9 @@ impl From<weave_endpoints::Error> for CniError {
 
         let is_temporary = error.is_temporary();
         let code = if is_temporary {
-            Code::TryAgain
+            CniErrorCode::TryAgain
         } else {
-            Code::Other
+            CniErrorCode::Other
         };
 
         code.error(match error {
@@ -92,6 +92,6 @@ impl From<RequestError> for CniError {
 
 impl From<NetError> for CniError {
     fn from(error: NetError) -> Self {
-        Code::Other.error(error)
+        CniErrorCode::Other.error(error)
     }
 }

@@ -1,6 +1,9 @@
-//! Executes the calls of runtimes (control.md 5): translates each into a request about an interface, and its result back.
+//! Executes the calls of runtimes (control.md 5): translates each into a request about an
+//! interface, and its result back.
 //!
-//! `Cni` is the daemon's side of the plugin. It handles ADD, DEL, CHECK, GC and STATUS for CNI runtimes, and their equivalents for netavark. Before each call it replays the detach requests that the plugin saved while the daemon was not running.
+//! `Cni` is the daemon's side of the plugin. It handles ADD, DEL, CHECK, GC and STATUS for CNI
+//! runtimes, and their equivalents for netavark. Before each call it replays the detach requests
+//! that the plugin saved while the daemon was not running.
 
 mod add;
 mod networks;
@@ -12,31 +15,32 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use tokio::sync::{Mutex, RwLock};
-use weave_endpoints::{Endpoints, Namespace, Record, Runtime};
+use weave_endpoints::{Endpoints, Record, Runtime, SavedNamespace};
 use weave_linux::{Netns, parse_mac, ps, routes};
 use weave_types::address::ipv4;
 
-use crate::call::Call;
-use crate::error::{CniError, Code};
+use crate::call::PluginCall;
+use crate::error::{CniError, CniErrorCode};
 use crate::interface_id::InterfaceId;
 use crate::netavark::{self, NetavarkCall};
-use crate::request::{Command, Request};
-use crate::result::{AddResult, Expected};
-use crate::version::Version;
+use crate::request::{CniCommand, CniRequest};
+use crate::result::{AddResult, ExpectedInterface};
+use crate::version::CniVersion;
 
 /// Time limit for the check whether addresses can be allocated.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// File extension of the requests that the plugin saved while the daemon was not running.
 const SAVED_EXTENSION: &str = "detach";
-/// Number of saved requests that are executed at the same time, so that they share writes to the disk.
+/// Number of saved requests that are executed at the same time, so that they share writes to the
+/// disk.
 const MAX_CONCURRENT: usize = 64;
 
 /// Daemon's side of the plugin. Clones share their state.
 #[derive(Clone)]
 pub struct Cni {
     endpoints: Endpoints,
-    /// Directory with the detach requests that the plugin saved while the daemon was not running. Locked while they are
-    /// executed.
+    /// Directory with the detach requests that the plugin saved while the daemon was not running.
+    /// Locked while they are executed.
     saved: Arc<Mutex<PathBuf>>,
     /// Held while the bridge gets an address.
     exposing: Arc<Mutex<()>>,
@@ -46,14 +50,14 @@ pub struct Cni {
 
 /// Failed call.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct PluginFailure {
     /// Error in the runtime's format, for the plugin to print.
     pub json: String,
-    code: Code,
+    code: CniErrorCode,
 }
 
-impl Refusal {
-    fn for_cni(error: &CniError, version: Version) -> Self {
+impl PluginFailure {
+    fn for_cni(error: &CniError, version: CniVersion) -> Self {
         Self {
             json: error.to_json(version),
             code: error.code,
@@ -80,11 +84,12 @@ impl Cni {
         }
     }
 
-    /// Executes a call of the plugin's program, which runs as `process`. Returns what the program prints.
+    /// Executes a call of the plugin's program, which runs as `process`. Returns what the program
+    /// prints.
     ///
     /// # Errors
     /// If the call is invalid or fails.
-    pub async fn run(&self, call: &[u8], process: Option<u32>) -> Result<String, Refusal> {
+    pub async fn run(&self, call: &[u8], process: Option<u32>) -> Result<String, PluginFailure> {
         self.clone().detach_pending().await;
         // The runtime may be in a container, where paths refer to another file system.
         let root = process.map_or_else(
@@ -94,8 +99,8 @@ impl Cni {
         self.execute(call, &root).await
     }
 
-    /// Executes the saved requests (control.md 5.2). All others wait for them, as the same container may be attached
-    /// again. A request stays saved if a later attempt may succeed.
+    /// Executes the saved requests (control.md 5.2). All others wait for them, as the same
+    /// container may be attached again. A request stays saved if a later attempt may succeed.
     pub async fn detach_pending(self) {
         let directory = self.saved.lock().await;
         let files: Vec<_> = std::fs::read_dir(&*directory)
@@ -117,14 +122,14 @@ impl Cni {
             return;
         };
 
-        if let Err(Refusal { json, code }) = self.execute(&body, Path::new("/")).await {
+        if let Err(PluginFailure { json, code }) = self.execute(&body, Path::new("/")).await {
             let why = json.split_whitespace().collect::<Vec<_>>().join(" ");
             tracing::warn!(
                 error = %why,
                 file = %file.display(),
                 "cannot release a container that ended while weave was not running"
             );
-            if code == Code::TryAgain {
+            if code == CniErrorCode::TryAgain {
                 return;
             }
         }
@@ -133,20 +138,23 @@ impl Cni {
     }
 
     /// Executes a CNI or netavark call. `root` is the root directory of the plugin's process.
-    async fn execute(&self, body: &[u8], root: &Path) -> Result<String, Refusal> {
-        let call = Call::parse(body).ok_or_else(|| {
-            let error = Code::Decode.error("the plugin's request is malformed");
-            Refusal::for_cni(&error, Version::default())
+    async fn execute(&self, body: &[u8], root: &Path) -> Result<String, PluginFailure> {
+        let call = PluginCall::parse(body).ok_or_else(|| {
+            let error = CniErrorCode::Decode.error("the plugin's request is malformed");
+            PluginFailure::for_cni(&error, CniVersion::default())
         })?;
 
         let of_netavark = netavark::parse(&call, weave_types::VERSION);
-        match of_netavark.transpose().map_err(Refusal::for_netavark)? {
+        match of_netavark
+            .transpose()
+            .map_err(PluginFailure::for_netavark)?
+        {
             Some(NetavarkCall::Answer(text)) => return Ok(text),
             Some(NetavarkCall::Request(request)) => {
                 let result = self
                     .dispatch(&request, root)
                     .await
-                    .map_err(Refusal::for_netavark)?;
+                    .map_err(PluginFailure::for_netavark)?;
                 let status =
                     result.map(|result| netavark::status_block(&result, self.nameserver(&result)));
                 return Ok(status.unwrap_or_default());
@@ -154,52 +162,52 @@ impl Cni {
             None => {}
         }
 
-        let request = match Request::parse(&call) {
+        let request = match CniRequest::parse(&call) {
             Err((error, _))
-                if error.code == Code::Decode && call.variable("CNI_COMMAND") == "DEL" =>
+                if error.code == CniErrorCode::Decode && call.variable("CNI_COMMAND") == "DEL" =>
             {
                 // The configuration is unreadable, so the network to release from is unknown.
                 tracing::warn!(%error, "ignored a CNI request to detach a container");
                 return Ok(String::new());
             }
-            parsed => parsed.map_err(|(error, version)| Refusal::for_cni(&error, version))?,
+            parsed => parsed.map_err(|(error, version)| PluginFailure::for_cni(&error, version))?,
         };
 
         let result = self.dispatch(&request, root).await;
-        let result = result.map_err(|error| Refusal::for_cni(&error, request.version))?;
+        let result = result.map_err(|error| PluginFailure::for_cni(&error, request.version))?;
         Ok(result.map_or_else(String::new, |result| result.to_json(request.version)))
     }
 
     #[tracing::instrument(name = "cni", skip_all, fields(interface = %request.attachment))]
     async fn dispatch(
         &self,
-        request: &Request,
+        request: &CniRequest,
         root: &Path,
     ) -> Result<Option<AddResult>, CniError> {
         match request.command {
-            Command::Add => return self.add(request, root).await.map(Some),
-            Command::Del => self.del(request, root).await,
-            Command::Check => self.check(request, root).await,
-            Command::Gc => self.collect_garbage(request).await,
-            Command::Status => self.can_attach().await,
+            CniCommand::Add => return self.add(request, root).await.map(Some),
+            CniCommand::Del => self.del(request, root).await,
+            CniCommand::Check => self.check(request, root).await,
+            CniCommand::Gc => self.collect_garbage(request).await,
+            CniCommand::Status => self.can_attach().await,
         }
         .map(|()| None)
     }
 
     fn open_namespace(&self, root: &Path, path: &str) -> Result<Netns, CniError> {
         let ns = Netns::open_below(root, path).map_err(|error| {
-            Code::Other.error(format!("error accessing namespace {path:?}: {error}"))
+            CniErrorCode::Other.error(format!("error accessing namespace {path:?}: {error}"))
         })?;
         if ns.id() == self.endpoints.netlink().ns().id() {
             let text = "can not specify host network namespace as network namespace to which container should be added";
-            return Err(Code::Other.error(text));
+            return Err(CniErrorCode::Other.error(text));
         }
 
         Ok(ns)
     }
 
     /// Detaches a container and releases its addresses. Succeeds if there is nothing to do.
-    async fn del(&self, request: &Request, root: &Path) -> Result<(), CniError> {
+    async fn del(&self, request: &CniRequest, root: &Path) -> Result<(), CniError> {
         let container = &request.attachment.container;
         let ifname = &request.attachment.ifname;
 
@@ -210,10 +218,10 @@ impl Cni {
             return Ok(());
         }
 
-        // Weave Net 2 used the container ID alone as the owner. While such an interface exists under another name, its
-        // addresses are kept.
+        // Weave Net 2 used the container ID alone as the owner. While such an interface exists
+        // under another name, its addresses are kept.
         let namespace = match Netns::open_below(root, &request.netns) {
-            Ok(ns) => Namespace::of(&ns, &request.netns).await.ok(),
+            Ok(ns) => SavedNamespace::of(&ns, &request.netns).await.ok(),
             Err(_) => None,
         };
         let is_meant = |record: &Record| {
@@ -234,23 +242,24 @@ impl Cni {
         Ok(())
     }
 
-    /// Checks that a container still has the interface, addresses and routes of its ADD (control.md 5.5).
-    async fn check(&self, request: &Request, root: &Path) -> Result<(), CniError> {
-        if request.version < Version::V0_4_0 {
+    /// Checks that a container still has the interface, addresses and routes of its ADD (control.md
+    /// 5.5).
+    async fn check(&self, request: &CniRequest, root: &Path) -> Result<(), CniError> {
+        if request.version < CniVersion::V0_4_0 {
             let text = format!("unknown CNI_COMMAND in version {}: CHECK", request.version);
-            return Err(Code::Environment.error(text));
+            return Err(CniErrorCode::Environment.error(text));
         }
 
         let container = &request.attachment.container;
         let ifname = &request.attachment.ifname;
         let owner = request.attachment.to_string();
         let result = request.config.prev_result.as_ref();
-        let result = result.ok_or(Code::Config.error("CHECK needs prevResult"))?;
-        let expected = Expected::from_result(result, ifname);
+        let result = result.ok_or(CniErrorCode::Config.error("CHECK needs prevResult"))?;
+        let expected = ExpectedInterface::from_result(result, ifname);
 
         let slot = self.endpoints.lock(&owner).await;
         let owned = self.endpoints.control().lookup(&owner).await?;
-        let differs = |text: String| Err(Code::Other.error(text));
+        let differs = |text: String| Err(CniErrorCode::Other.error(text));
         if let Some(released) = ipv4(&expected.addresses).find(|cidr| !owned.contains(cidr)) {
             return differs(format!(
                 "{released} does not belong to container {container} any more"
@@ -298,8 +307,9 @@ impl Cni {
         }
     }
 
-    /// Releases everything in a network that the runtime does not know any more. An error does not stop the others.
-    async fn collect_garbage(&self, request: &Request) -> Result<(), CniError> {
+    /// Releases everything in a network that the runtime does not know any more. An error does not
+    /// stop the others.
+    async fn collect_garbage(&self, request: &CniRequest) -> Result<(), CniError> {
         let valid = request.config.valid_attachments();
         let owners = self.endpoints.control().owners().await?;
         let owners = owners
@@ -308,7 +318,8 @@ impl Cni {
 
         let release = |id: InterfaceId| async move {
             let slot = self.endpoints.lock(&id.to_string()).await;
-            // `cnitool gc` sends no list at all. Only a vanished interface then shows that a container has ended.
+            // `cnitool gc` sends no list at all. Only a vanished interface then shows that a
+            // container has ended.
             if valid.is_some() || (!request.only_address && slot.port().await?.is_none()) {
                 tracing::info!(
                     interface = %id,
@@ -341,6 +352,6 @@ impl Cni {
             },
         };
 
-        Err(Code::NotAvailable.error(why))
+        Err(CniErrorCode::NotAvailable.error(why))
     }
 }

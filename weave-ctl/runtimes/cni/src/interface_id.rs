@@ -38,7 +38,8 @@ impl InterfaceId {
         })
     }
 
-    /// Returns the name of the host end as in Weave Net, with the beginning of the container's ID (wire.md 9.2).
+    /// Returns the name of the host end as in Weave Net, with the beginning of the container's ID
+    /// (wire.md 9.2).
     #[must_use]
     pub(crate) fn port(&self) -> String {
         let valid: String = self
@@ -55,8 +56,9 @@ impl InterfaceId {
         format!("{HOST_END}{}", self.port_id())
     }
 
-    /// Returns seven characters that identify the attachment in interface names of this host. The first character is a
-    /// letter, so that the ID cannot equal a process ID, which other interface names contain.
+    /// Returns seven characters that identify the attachment in interface names of this host. The
+    /// first character is a letter, so that the ID cannot equal a process ID, which other interface
+    /// names contain.
     fn port_id(&self) -> String {
         let digest = Sha256::digest(self.to_string());
         let mut number = digest
@@ -75,8 +77,8 @@ impl InterfaceId {
         id
     }
 
-    /// Returns whether the attachment belongs to `network` and is missing from `valid`, the attachments that the
-    /// runtime still knows.
+    /// Returns whether the attachment belongs to `network` and is missing from `valid`, the
+    /// attachments that the runtime still knows.
     #[must_use]
     pub(crate) fn is_left_over(&self, network: &str, valid: &[ValidAttachment]) -> bool {
         self.network == network

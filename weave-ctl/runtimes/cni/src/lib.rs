@@ -1,5 +1,6 @@
-//! Messages of container runtimes that attach containers through a plugin: CNI (containerd, podman 4, Nomad) and
-//! netavark (podman 5). Parses their requests, has them executed, and formats results and errors (control.md 5).
+//! Messages of container runtimes that attach containers through a plugin: CNI (containerd, podman
+//! 4, Nomad) and netavark (podman 5). Parses their requests, has them executed, and formats results
+//! and errors (control.md 5).
 #![forbid(unsafe_code)]
 
 mod call;

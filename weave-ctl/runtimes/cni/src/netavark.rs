@@ -1,4 +1,5 @@
-//! Requests from netavark, which calls plugins for podman 5 (<https://github.com/containers/netavark>, plugin-API.md).
+//! Requests from netavark, which calls plugins for podman 5
+//! (<https://github.com/containers/netavark>, plugin-API.md).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,13 +8,13 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use weave_types::network::{DEFAULT, NetworkName};
 
-use super::call::Call;
+use super::call::PluginCall;
 use super::config::{Config, Ipam};
-use super::error::{CniError, Code};
+use super::error::{CniError, CniErrorCode};
 use super::interface_id::InterfaceId;
-use super::request::{ChosenAddress, Command, Request};
+use super::request::{ChosenAddress, CniCommand, CniRequest};
 use super::result::{AddResult, to_pretty_json};
-use super::version::Version;
+use super::version::CniVersion;
 
 /// Version of the interface between netavark and its plugins.
 const API_VERSION: &str = "1.0.0";
@@ -28,31 +29,33 @@ pub enum NetavarkCall {
     /// Answered at once with this text.
     Answer(String),
     /// Request to attach or detach a container.
-    Request(Box<Request>),
+    Request(Box<CniRequest>),
 }
 
 #[derive(Deserialize)]
-struct Input {
+struct NetavarkInput {
     container_id: String,
     #[serde(default)]
     container_name: String,
     port_mappings: Option<Vec<Value>>,
-    network: Network,
+    network: NetavarkNetwork,
     network_options: NetworkOptions,
 }
 
 #[derive(Deserialize)]
-struct Network {
+struct NetavarkNetwork {
     name: String,
     internal: Option<bool>,
-    /// Options of `podman network create -o`. Netavark passes the labels of neither networks nor containers.
+    /// Options of `podman network create -o`. Netavark passes the labels of neither networks nor
+    /// containers.
     options: Option<BTreeMap<String, String>>,
-    subnets: Option<Vec<Subnet>>,
+    subnets: Option<Vec<NetavarkSubnet>>,
 }
 
-/// Subnet of a network. Its gateway is ignored: podman chooses the first address, which the bridge need not have.
+/// Subnet of a network. Its gateway is ignored: podman chooses the first address, which the bridge
+/// need not have.
 #[derive(Deserialize)]
-struct Subnet {
+struct NetavarkSubnet {
     subnet: String,
 }
 
@@ -64,13 +67,14 @@ struct NetworkOptions {
     static_mac: Option<String>,
 }
 
-/// Parses a call; `None` if it does not come from netavark. `version` is weave's version, which the command `info`
-/// reports.
+/// Parses a call; `None` if it does not come from netavark. `version` is weave's version, which the
+/// command `info` reports.
 ///
 /// # Errors
-/// If the command is unknown, its input is invalid, or it asks for something that weave does not support.
+/// If the command is unknown, its input is invalid, or it asks for something that weave does not
+/// support.
 #[must_use]
-pub fn parse(call: &Call<'_>, version: &str) -> Option<Result<NetavarkCall, CniError>> {
+pub fn parse(call: &PluginCall<'_>, version: &str) -> Option<Result<NetavarkCall, CniError>> {
     let parsed = match call.variable("NETAVARK_COMMAND") {
         "" => return None,
         "info" => Ok(NetavarkCall::Answer(to_pretty_json(&json!({
@@ -78,20 +82,20 @@ pub fn parse(call: &Call<'_>, version: &str) -> Option<Result<NetavarkCall, CniE
             "api_version": API_VERSION,
         })))),
         "create" => create(call.input).map(NetavarkCall::Answer),
-        "setup" => request(call, Command::Add).map(|r| NetavarkCall::Request(Box::new(r))),
-        "teardown" => request(call, Command::Del).map(|r| NetavarkCall::Request(Box::new(r))),
-        other => Err(Code::Environment.error(format!("unknown command: {other}"))),
+        "setup" => request(call, CniCommand::Add).map(|r| NetavarkCall::Request(Box::new(r))),
+        "teardown" => request(call, CniCommand::Del).map(|r| NetavarkCall::Request(Box::new(r))),
+        other => Err(CniErrorCode::Environment.error(format!("unknown command: {other}"))),
     };
 
     Some(parsed)
 }
 
 fn decode_error(error: &serde_json::Error) -> CniError {
-    Code::Decode.error(format!("invalid request from netavark: {error}"))
+    CniErrorCode::Decode.error(format!("invalid request from netavark: {error}"))
 }
 
-/// Checks the configuration of a new network, and returns it with podman's own address allocation and DNS turned off.
-/// Podman stores the result.
+/// Checks the configuration of a new network, and returns it with podman's own address allocation
+/// and DNS turned off. Podman stores the result.
 fn create(input: &[u8]) -> Result<String, CniError> {
     let mut network: Map<String, Value> =
         serde_json::from_slice(input).map_err(|e| decode_error(&e))?;
@@ -106,7 +110,7 @@ fn create(input: &[u8]) -> Result<String, CniError> {
     });
     if subnets.len() > 1 || has_ipv6 {
         let text = "a network of weave has one subnet at most, of IPv4; containers get IPv6 addresses with it";
-        return Err(Code::Config.error(text));
+        return Err(CniErrorCode::Config.error(text));
     }
 
     let options = complete_options(serde_json::from_slice(input).map_err(|e| decode_error(&e))?)?;
@@ -119,9 +123,10 @@ fn create(input: &[u8]) -> Result<String, CniError> {
     Ok(to_pretty_json(&network.into()))
 }
 
-/// Returns the options of a new network, which name its network of weave. By default that has the same name. A network
-/// with labels is only podman's way to label containers for network policy, so they stay on the default network.
-fn complete_options(network: Network) -> Result<BTreeMap<String, String>, CniError> {
+/// Returns the options of a new network, which name its network of weave. By default that has the
+/// same name. A network with labels is only podman's way to label containers for network policy, so
+/// they stay on the default network.
+fn complete_options(network: NetavarkNetwork) -> Result<BTreeMap<String, String>, CniError> {
     let mut options = network.options.unwrap_or_default();
     let has_labels = options.keys().any(|key| key.starts_with(LABEL));
     let implied = if has_labels {
@@ -133,24 +138,24 @@ fn complete_options(network: Network) -> Result<BTreeMap<String, String>, CniErr
     let name = options.entry(NETWORK.to_owned()).or_insert(implied);
     if name.as_str() != DEFAULT {
         name.parse::<NetworkName>()
-            .map_err(|error| Code::Config.error(error))?;
+            .map_err(|error| CniErrorCode::Config.error(error))?;
     }
 
     Ok(options)
 }
 
-fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
-    let input: Input = serde_json::from_slice(call.input).map_err(|e| decode_error(&e))?;
+fn request(call: &PluginCall<'_>, command: CniCommand) -> Result<CniRequest, CniError> {
+    let input: NetavarkInput = serde_json::from_slice(call.input).map_err(|e| decode_error(&e))?;
     let is_internal = input.network.internal == Some(true);
 
     // Netavark passes the ports to all networks of a container. Internal ones ignore them.
-    if command == Command::Add
+    if command == CniCommand::Add
         && !is_internal
         && input.port_mappings.is_some_and(|ports| !ports.is_empty())
     {
         let text = "ports of containers in networks of weave cannot be published; create the network with \
                     --internal, and connect the container to a network of podman as well";
-        return Err(Code::Unsupported.error(text));
+        return Err(CniErrorCode::Unsupported.error(text));
     }
 
     let subnet = input.network.subnets.into_iter().flatten().next();
@@ -171,7 +176,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         .filter_map(|(key, value)| Some((key.strip_prefix(LABEL)?.to_owned(), value)));
     let addresses = input.network_options.static_ips.into_iter().flatten();
 
-    Ok(Request {
+    Ok(CniRequest {
         command,
         attachment: InterfaceId {
             network: input.network.name,
@@ -186,7 +191,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         mac: input.network_options.static_mac,
         pod: [String::new(), input.container_name, String::new()],
         aliases: input.network_options.aliases.unwrap_or_default(),
-        version: Version::V1_1_0,
+        version: CniVersion::V1_1_0,
         config: Config {
             ipam: Some(ipam),
             internal: network.is_some().then_some(is_internal),
@@ -196,7 +201,8 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
     })
 }
 
-/// Formats the result of `setup`. `dns` is the address and the domain of WeaveDNS, for the container's `resolv.conf`.
+/// Formats the result of `setup`. `dns` is the address and the domain of WeaveDNS, for the
+/// container's `resolv.conf`.
 #[must_use]
 pub fn status_block(result: &AddResult, dns: Option<(IpAddr, &str)>) -> String {
     let mut interfaces = Map::new();
@@ -229,7 +235,7 @@ mod tests {
 
     fn parse_command(command: &str, input: &str) -> Result<NetavarkCall, CniError> {
         let body = format!("NETAVARK_COMMAND={command}\0NETAVARK_NETNS=/run/netns/a\0\0{input}");
-        parse(&Call::parse(body.as_bytes()).unwrap(), "3.0.0").unwrap()
+        parse(&PluginCall::parse(body.as_bytes()).unwrap(), "3.0.0").unwrap()
     }
 
     /// From netavark's documentation, shortened.
@@ -250,7 +256,7 @@ mod tests {
         assert_eq!(request.attachment.to_string(), "cni:example1:752947ff:eth0");
         assert_eq!(
             (request.command, request.netns.as_str()),
-            (Command::Add, "/run/netns/a")
+            (CniCommand::Add, "/run/netns/a")
         );
         assert_eq!(
             request.config.ipam.unwrap().subnet.as_deref(),

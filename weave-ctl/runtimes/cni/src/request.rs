@@ -2,18 +2,18 @@
 
 use std::net::IpAddr;
 
-use super::call::Call;
+use super::call::PluginCall;
 use super::config::Config;
-use super::error::{CniError, Code};
+use super::error::{CniError, CniErrorCode};
 use super::interface_id::InterfaceId;
-use super::version::Version;
+use super::version::CniVersion;
 
 /// Annotation of a Kubernetes pod with its addresses.
 pub(crate) const ANNOTATION: &str = "weave.works/ip";
 
 /// Operation that a runtime requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Command {
+pub enum CniCommand {
     Add,
     Del,
     Check,
@@ -31,8 +31,8 @@ pub struct ChosenAddress {
 
 /// Parsed request.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Request {
-    pub command: Command,
+pub struct CniRequest {
+    pub command: CniCommand,
     /// Interface to change; without container and interface for GC and STATUS.
     pub attachment: InterfaceId,
     /// Path of the container's network namespace; may be empty for DEL.
@@ -43,17 +43,18 @@ pub struct Request {
     pub addresses: Vec<ChosenAddress>,
     /// Ethernet address chosen by the user.
     pub mac: Option<String>,
-    /// Namespace, name and UID of the pod; each is empty if the runtime does not give it. podman gives its container's
-    /// name, and no UID.
+    /// Namespace, name and UID of the pod; each is empty if the runtime does not give it. podman
+    /// gives its container's name, and no UID.
     pub pod: [String; 3],
     /// Further names of the container on this network.
     pub aliases: Vec<String>,
-    pub version: Version,
+    pub version: CniVersion,
     pub config: Config,
 }
 
-impl Request {
-    /// Returns the addresses that the author of the pod has asked for; `None` if the pod has no [`ANNOTATION`].
+impl CniRequest {
+    /// Returns the addresses that the author of the pod has asked for; `None` if the pod has no
+    /// [`ANNOTATION`].
     pub(crate) fn annotated(&self) -> Option<Result<Vec<ChosenAddress>, CniError>> {
         let annotations = self.config.runtime_config.as_ref()?.annotations.as_ref()?;
         Some(parse_addresses(&split(annotations.get(ANNOTATION)?)))
@@ -63,29 +64,30 @@ impl Request {
     ///
     /// # Errors
     /// The error for the runtime, with the version in which to format it.
-    pub fn parse(call: &Call<'_>) -> Result<Self, (CniError, Version)> {
-        let command = command(call).map_err(|error| (error, Version::default()))?;
+    pub fn parse(call: &PluginCall<'_>) -> Result<Self, (CniError, CniVersion)> {
+        let command = command(call).map_err(|error| (error, CniVersion::default()))?;
         let config = read_config(command, call.input).map_err(|error| {
             let text = format!("failed to load netconf: {error}");
-            (Code::Decode.error(text), Version::default())
+            (CniErrorCode::Decode.error(text), CniVersion::default())
         })?;
 
         let text = config.cni_version.clone().unwrap_or_default();
-        let Some(version) = Version::parse(&text) else {
-            return Err((incompatible_version_error(&text), Version::default()));
+        let Some(version) = CniVersion::parse(&text) else {
+            return Err((incompatible_version_error(&text), CniVersion::default()));
         };
 
         Self::new(call, command, config, version).map_err(|error| (error, version))
     }
 
     fn new(
-        call: &Call<'_>,
-        command: Command,
+        call: &PluginCall<'_>,
+        command: CniCommand,
         config: Config,
-        version: Version,
+        version: CniVersion,
     ) -> Result<Self, CniError> {
         let only_address = call.variable("WEAVE_PROGRAM").ends_with("weave-ipam");
-        // `weave-ipam` receives the options of the plugin that calls it, which weave need not support.
+        // `weave-ipam` receives the options of the plugin that calls it, which weave need not
+        // support.
         if !only_address {
             check_options(&config)?;
         }
@@ -93,7 +95,7 @@ impl Request {
         let network = config.name.clone().unwrap_or_default();
         if network.contains([':', '/']) {
             let text = format!("invalid network name {network:?}: ':' and '/' are not allowed");
-            return Err(Code::Config.error(text));
+            return Err(CniErrorCode::Config.error(text));
         }
 
         let attachment = InterfaceId {
@@ -103,11 +105,11 @@ impl Request {
         };
         if attachment.container.contains([':', '/']) || attachment.ifname.contains([':', '/']) {
             let text = "CNI_CONTAINERID and CNI_IFNAME must not contain ':' or '/'";
-            return Err(Code::Environment.error(text));
+            return Err(CniErrorCode::Environment.error(text));
         }
 
         let args = match command {
-            Command::Del => "",
+            CniCommand::Del => "",
             _ => call.variable("CNI_ARGS"),
         };
         Ok(Self {
@@ -126,10 +128,10 @@ impl Request {
     }
 }
 
-/// Parses the configuration. DEL reads only the name and the version: runtimes send it after a refused ADD, with the
-/// same invalid options, and cannot remove the pod until it succeeds.
-fn read_config(command: Command, input: &[u8]) -> serde_json::Result<Config> {
-    if command != Command::Del {
+/// Parses the configuration. DEL reads only the name and the version: runtimes send it after a
+/// refused ADD, with the same invalid options, and cannot remove the pod until it succeeds.
+fn read_config(command: CniCommand, input: &[u8]) -> serde_json::Result<Config> {
+    if command != CniCommand::Del {
         return serde_json::from_slice(input);
     }
     let mut fields: serde_json::Map<_, _> = serde_json::from_slice(input)?;
@@ -138,20 +140,22 @@ fn read_config(command: Command, input: &[u8]) -> serde_json::Result<Config> {
 }
 
 /// Returns the command of a call, after a check that all its variables are set.
-fn command(call: &Call<'_>) -> Result<Command, CniError> {
+fn command(call: &PluginCall<'_>) -> Result<CniCommand, CniError> {
     let (command, needed): (_, &[&str]) = match call.variable("CNI_COMMAND") {
         "ADD" => (
-            Command::Add,
+            CniCommand::Add,
             &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"],
         ),
-        "DEL" => (Command::Del, &["CNI_CONTAINERID", "CNI_IFNAME"]),
+        "DEL" => (CniCommand::Del, &["CNI_CONTAINERID", "CNI_IFNAME"]),
         "CHECK" => (
-            Command::Check,
+            CniCommand::Check,
             &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"],
         ),
-        "GC" => (Command::Gc, &[]),
-        "STATUS" => (Command::Status, &[]),
-        other => return Err(Code::Environment.error(format!("unknown CNI_COMMAND: {other}"))),
+        "GC" => (CniCommand::Gc, &[]),
+        "STATUS" => (CniCommand::Status, &[]),
+        other => {
+            return Err(CniErrorCode::Environment.error(format!("unknown CNI_COMMAND: {other}")));
+        }
     };
 
     let mut missing = needed.to_vec();
@@ -161,13 +165,13 @@ fn command(call: &Call<'_>) -> Result<Command, CniError> {
     }
 
     let text = format!("required env variables missing: {}", missing.join(", "));
-    Err(Code::Environment.error(text))
+    Err(CniErrorCode::Environment.error(text))
 }
 
 fn incompatible_version_error(version: &str) -> CniError {
-    let supported = Version::ALL.map(|(_, text)| format!("{text:?}"));
+    let supported = CniVersion::ALL.map(|(_, text)| format!("{text:?}"));
     CniError {
-        code: Code::IncompatibleVersion,
+        code: CniErrorCode::IncompatibleVersion,
         msg: "incompatible CNI versions".to_owned(),
         details: format!(
             "config is {version:?}, plugin supports [{}]",
@@ -177,7 +181,7 @@ fn incompatible_version_error(version: &str) -> CniError {
 }
 
 fn check_options(config: &Config) -> Result<(), CniError> {
-    let unsupported = |text| Err(Code::Unsupported.error(text));
+    let unsupported = |text| Err(CniErrorCode::Unsupported.error(text));
     if config.is_gateway == Some(true) {
         return unsupported("Gateway functionality not supported");
     }
@@ -193,7 +197,7 @@ fn check_options(config: &Config) -> Result<(), CniError> {
                 "ipam.type {kind:?} is not supported: weave allocates the addresses itself; remove the option, and set \
                  ipam.subnet for another subnet"
             );
-            Err(Code::Unsupported.error(text))
+            Err(CniErrorCode::Unsupported.error(text))
         }
     }
 }
@@ -204,7 +208,8 @@ fn argument<'a>(args: &'a str, name: &str) -> Option<&'a str> {
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// Returns the chosen addresses from the first place that has some: capability `ips`, `CNI_ARGS`, `args`.
+/// Returns the chosen addresses from the first place that has some: capability `ips`, `CNI_ARGS`,
+/// `args`.
 fn chosen_addresses(config: &Config, args: &str) -> Result<Vec<ChosenAddress>, CniError> {
     let texts = config
         .runtime_config
@@ -228,7 +233,7 @@ fn parse_addresses(texts: &[String]) -> Result<Vec<ChosenAddress>, CniError> {
 
 fn chosen_address(text: &str) -> Result<ChosenAddress, CniError> {
     parse_chosen_address(text)
-        .ok_or_else(|| Code::Config.error(format!("invalid IP address {text:?}")))
+        .ok_or_else(|| CniErrorCode::Config.error(format!("invalid IP address {text:?}")))
 }
 
 /// Parses `ADDRESS` or `ADDRESS/LENGTH`.
@@ -258,10 +263,10 @@ fn chosen_mac(config: &Config, args: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn parse(variables: &str, config: &str) -> Result<Request, CniError> {
+    fn parse(variables: &str, config: &str) -> Result<CniRequest, CniError> {
         let variables = variables.replace(' ', "\0");
         let body = format!("{variables}\0\0{config}");
-        Request::parse(&Call::parse(body.as_bytes()).unwrap()).map_err(|(error, _)| error)
+        CniRequest::parse(&PluginCall::parse(body.as_bytes()).unwrap()).map_err(|(error, _)| error)
     }
 
     const ADD: &str = "CNI_COMMAND=ADD CNI_CONTAINERID=abc CNI_NETNS=/run/netns/a CNI_IFNAME=eth0";
@@ -276,7 +281,7 @@ mod tests {
         assert_eq!(request.attachment.to_string(), "cni:weave:abc:eth0");
         assert_eq!(
             (request.version, request.netns.as_str()),
-            (Version::V0_1_0, "/run/netns/a")
+            (CniVersion::V0_1_0, "/run/netns/a")
         );
         assert!(request.addresses.is_empty() && request.mac.is_none() && !request.only_address);
     }
@@ -287,44 +292,44 @@ mod tests {
             (
                 "CNI_COMMAND=EAT",
                 "{}",
-                Code::Environment,
+                CniErrorCode::Environment,
                 "unknown CNI_COMMAND: EAT",
             ),
             (
                 "CNI_COMMAND=ADD CNI_IFNAME=eth0",
                 "{}",
-                Code::Environment,
+                CniErrorCode::Environment,
                 "required env variables missing: CNI_CONTAINERID, CNI_NETNS",
             ),
             (
                 ADD,
                 r#"{"cniVersion": "9.0.0"}"#,
-                Code::IncompatibleVersion,
+                CniErrorCode::IncompatibleVersion,
                 "incompatible CNI versions",
             ),
             (
                 ADD,
                 r#"{"isGateway": true}"#,
-                Code::Unsupported,
+                CniErrorCode::Unsupported,
                 "Gateway functionality not supported",
             ),
             (
                 ADD,
                 r#"{"name": "a:b"}"#,
-                Code::Config,
+                CniErrorCode::Config,
                 "invalid network name",
             ),
-            (ADD, "{", Code::Decode, "failed to load netconf"),
+            (ADD, "{", CniErrorCode::Decode, "failed to load netconf"),
             (
                 ADD,
                 r#"{"ipam": {"type": "dhcp"}}"#,
-                Code::Unsupported,
+                CniErrorCode::Unsupported,
                 "ipam.type \"dhcp\"",
             ),
             (
                 ADD,
                 r#"{"runtimeConfig": {"ips": ["10.32.0.256"]}}"#,
-                Code::Config,
+                CniErrorCode::Config,
                 "invalid IP address \"10.32.0.256\"",
             ),
         ] {

@@ -8,11 +8,11 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 use serde_json::{Map, Value, json};
 
 use super::config::Route;
-use super::version::Version;
+use super::version::CniVersion;
 
 /// Network interface of a container, and its end on the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Interface {
+pub struct ResultInterface {
     /// Name of the host end.
     pub host_end: String,
     /// Name in the container.
@@ -25,7 +25,7 @@ pub struct Interface {
 
 /// Address of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Address {
+pub struct ResultAddress {
     pub address: IpNetwork,
     pub gateway: Option<IpAddr>,
 }
@@ -34,26 +34,27 @@ pub struct Address {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AddResult {
     /// `None` if only an address was requested.
-    pub interface: Option<Interface>,
-    pub addresses: Vec<Address>,
+    pub interface: Option<ResultInterface>,
+    pub addresses: Vec<ResultAddress>,
     pub routes: Vec<Route>,
     /// Copied from the configuration.
     pub dns: Map<String, Value>,
-    /// Result of the plugins before this one in the chain, which this result extends; `Null` if there are none.
+    /// Result of the plugins before this one in the chain, which this result extends; `Null` if
+    /// there are none.
     pub previous: Value,
 }
 
 impl AddResult {
     /// Formats the result for a runtime.
     #[must_use]
-    pub fn to_json(&self, version: Version) -> String {
+    pub fn to_json(&self, version: CniVersion) -> String {
         let dns = match self.previous["dns"].as_object() {
             Some(previous) if self.dns.is_empty() => previous,
             _ => &self.dns,
         };
 
         let mut object = json!({"cniVersion": version.text(), "dns": dns});
-        if version < Version::V0_3_0 {
+        if version < CniVersion::V0_3_0 {
             self.add_by_family(&mut object);
         } else {
             self.add_lists(&mut object, version);
@@ -83,9 +84,10 @@ impl AddResult {
         }
     }
 
-    fn add_lists(&self, object: &mut Value, version: Version) {
-        // Weave Net reported no interfaces, and some runtimes expect none in a result of version 0.3.0.
-        let interface = if version > Version::V0_3_0 {
+    fn add_lists(&self, object: &mut Value, version: CniVersion) {
+        // Weave Net reported no interfaces, and some runtimes expect none in a result of version
+        // 0.3.0.
+        let interface = if version > CniVersion::V0_3_0 {
             self.interface.as_ref()
         } else {
             None
@@ -102,7 +104,7 @@ impl AddResult {
 
         for found in &self.addresses {
             let mut ip = address("address", found);
-            if version < Version::V1_0_0 {
+            if version < CniVersion::V1_0_0 {
                 ip["version"] = if found.address.is_ipv4() { "4" } else { "6" }.into();
             }
             if interface.is_some() {
@@ -126,7 +128,8 @@ fn list(result: &Value, key: &str) -> Vec<Value> {
     result[key].as_array().cloned().unwrap_or_default()
 }
 
-/// Returns the networks under `key` in a list of objects, skipping those that are missing or invalid.
+/// Returns the networks under `key` in a list of objects, skipping those that are missing or
+/// invalid.
 fn networks(objects: &[Value], key: &str) -> Vec<IpNetwork> {
     objects
         .iter()
@@ -135,7 +138,7 @@ fn networks(objects: &[Value], key: &str) -> Vec<IpNetwork> {
 }
 
 /// Returns an object with the address under `key`, and its gateway.
-fn address(key: &str, found: &Address) -> Value {
+fn address(key: &str, found: &ResultAddress) -> Value {
     match found.gateway {
         Some(gateway) => json!({key: found.address.to_string(), "gateway": gateway}),
         None => json!({key: found.address.to_string()}),
@@ -162,7 +165,7 @@ pub(crate) fn to_pretty_json(value: &Value) -> String {
 
 /// Address and interface that a runtime reports for CHECK, from an earlier result.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Expected {
+pub struct ExpectedInterface {
     pub addresses: Vec<IpNetwork>,
     /// Destinations of routes.
     pub routes: Vec<IpNetwork>,
@@ -170,7 +173,7 @@ pub struct Expected {
     pub mac: Option<String>,
 }
 
-impl Expected {
+impl ExpectedInterface {
     /// Reads what concerns the interface `ifname` from a result of version 0.3.0 or later.
     #[must_use]
     pub fn from_result(result: &Value, ifname: &str) -> Self {
@@ -204,12 +207,12 @@ mod tests {
 
     fn result() -> AddResult {
         let gateway: Option<IpAddr> = "10.32.0.1".parse().ok();
-        let address = |text: &str, gateway| Address {
+        let address = |text: &str, gateway| ResultAddress {
             address: text.parse().unwrap(),
             gateway,
         };
         AddResult {
-            interface: Some(Interface {
+            interface: Some(ResultInterface {
                 host_end: "vethweplabc".to_owned(),
                 name: "eth0".to_owned(),
                 mac: "02:00:00:00:00:01".to_owned(),
@@ -227,14 +230,14 @@ mod tests {
         }
     }
 
-    fn json_of(version: Version) -> Value {
+    fn json_of(version: CniVersion) -> Value {
         serde_json::from_str(&result().to_json(version)).unwrap()
     }
 
     #[test]
     fn the_first_versions_have_one_address_per_family() {
         assert_eq!(
-            json_of(Version::V0_2_0),
+            json_of(CniVersion::V0_2_0),
             json!({
                 "cniVersion": "0.2.0",
                 "ip4": {
@@ -250,7 +253,7 @@ mod tests {
 
     #[test]
     fn later_versions_have_lists() {
-        let old = json_of(Version::V0_3_0);
+        let old = json_of(CniVersion::V0_3_0);
         assert_eq!(
             (&old["interfaces"], &old["ips"][0]),
             (
@@ -258,12 +261,12 @@ mod tests {
                 &json!({"version": "4", "address": "10.32.0.5/12", "gateway": "10.32.0.1"})
             )
         );
-        let middle = json_of(Version::V0_4_0);
+        let middle = json_of(CniVersion::V0_4_0);
         assert_eq!(
             middle["ips"][1],
             json!({"version": "6", "address": "fd00::5/64", "interface": 1})
         );
-        let new = json_of(Version::V1_1_0);
+        let new = json_of(CniVersion::V1_1_0);
         assert_eq!(
             new["interfaces"],
             json!([
@@ -279,15 +282,20 @@ mod tests {
 
     #[test]
     fn results_are_read_back_for_check() {
-        let mut result = json_of(Version::V1_0_0);
-        let expected = Expected::from_result(&result, "eth0");
+        let mut result = json_of(CniVersion::V1_0_0);
+        let expected = ExpectedInterface::from_result(&result, "eth0");
         assert_eq!(expected.addresses.len(), 2);
         assert_eq!(expected.mac.as_deref(), Some("02:00:00:00:00:01"));
         result["ips"][0]["interface"] = 0.into();
-        assert_eq!(Expected::from_result(&result, "eth0").addresses.len(), 1);
         assert_eq!(
-            Expected::from_result(&json!([1]), "eth0"),
-            Expected::default()
+            ExpectedInterface::from_result(&result, "eth0")
+                .addresses
+                .len(),
+            1
+        );
+        assert_eq!(
+            ExpectedInterface::from_result(&json!([1]), "eth0"),
+            ExpectedInterface::default()
         );
     }
 }

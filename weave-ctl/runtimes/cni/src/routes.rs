@@ -6,14 +6,16 @@ use ipnetwork::IpNetwork;
 
 use super::config::{Ipam, Route};
 
-/// Returns whether the bridge must be the gateway, because the configuration has neither a gateway nor any routes.
+/// Returns whether the bridge must be the gateway, because the configuration has neither a gateway
+/// nor any routes.
 #[must_use]
 pub fn needs_gateway(ipam: Option<&Ipam>) -> bool {
     ipam.is_none_or(|ipam| ipam.gateway.is_none() && ipam.routes.as_ref().is_none_or(Vec::is_empty))
 }
 
-/// Returns the routes for a container with this address: the configured ones of the same address family, or, if the
-/// configuration has no list, a default route through `gateway`. A route without `gw` leads directly to the interface.
+/// Returns the routes for a container with this address: the configured ones of the same address
+/// family, or, if the configuration has no list, a default route through `gateway`. A route without
+/// `gw` leads directly to the interface.
 #[must_use]
 pub fn plan(ipam: Option<&Ipam>, address: IpNetwork, gateway: Option<IpAddr>) -> Vec<Route> {
     let gateway = gateway.filter(|gateway| gateway.is_ipv4() == address.is_ipv4());

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// Supported version of the CNI specification, oldest first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Version {
+pub enum CniVersion {
     #[default]
     V0_1_0,
     V0_2_0,
@@ -15,7 +15,7 @@ pub enum Version {
     V1_1_0,
 }
 
-impl Version {
+impl CniVersion {
     /// All versions with their texts in configurations, in the order of their declaration.
     pub const ALL: [(Self, &str); 7] = [
         (Self::V0_1_0, "0.1.0"),
@@ -44,7 +44,7 @@ impl Version {
     }
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for CniVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.text())
     }

@@ -1,5 +1,5 @@
-//! Tells an engine that is slow from one that is starting. Docker calls its plugins before its API answers, so a call that waits for
-//! the API would then never end.
+//! Tells an engine that is slow from one that is starting. Docker calls its plugins before its API
+//! answers, so a call that waits for the API would then never end.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,8 +22,8 @@ pub(crate) fn is_serving() -> bool {
     IS_SERVING.load(Ordering::Relaxed)
 }
 
-/// Waits for requests to the API while Docker waits for the plugin: briefly if the engine may be starting, and otherwise for as
-/// long as they take.
+/// Waits for requests to the API while Docker waits for the plugin: briefly if the engine may be
+/// starting, and otherwise for as long as they take.
 pub(crate) async fn during_call<T>(
     requests: impl Future<Output = Result<T, DockerError>>,
 ) -> Result<T, DockerError> {

@@ -1,7 +1,7 @@
 //! Requests to the Docker engine, over its Unix socket or TCP.
 //!
-//! Requests use the engine's own API version, which `/_ping` reports: old engines refuse newer versions, and new
-//! engines refuse old ones.
+//! Requests use the engine's own API version, which `/_ping` reports: old engines refuse newer
+//! versions, and new engines refuse old ones.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use weave_linux::time_limit;
 
-use super::engine::Engine;
+use super::engine::EngineAddress;
 use super::http::{ConnectionTask, TransportError, exchange, handshake, read_body};
 
 /// Docker's default socket.
@@ -95,8 +95,8 @@ pub(crate) async fn send(
     in_time(exchange).await
 }
 
-/// Sends a GET request whose response body does not end. Returns once the response has started; the body lasts as long
-/// as the connection task.
+/// Sends a GET request whose response body does not end. Returns once the response has started; the
+/// body lasts as long as the connection task.
 pub(super) async fn follow(
     host: &str,
     path: &str,
@@ -118,7 +118,7 @@ pub async fn inspect_container<T: DeserializeOwned>(
 
 /// Change of a container's state.
 #[derive(Clone, Copy, Debug)]
-pub enum Action {
+pub enum ContainerAction {
     Start,
     Stop,
     /// Removes a stopped container, but not its volumes.
@@ -129,11 +129,15 @@ pub enum Action {
 ///
 /// # Errors
 /// If it already has that state, or the engine refuses or is unreachable.
-pub async fn act_on_container(host: &str, name: &str, action: Action) -> Result<(), DockerError> {
+pub async fn act_on_container(
+    host: &str,
+    name: &str,
+    action: ContainerAction,
+) -> Result<(), DockerError> {
     let (method, suffix) = match action {
-        Action::Start => (Method::POST, "/start"),
-        Action::Stop => (Method::POST, "/stop"),
-        Action::Remove => (Method::DELETE, ""),
+        ContainerAction::Start => (Method::POST, "/start"),
+        ContainerAction::Stop => (Method::POST, "/stop"),
+        ContainerAction::Remove => (Method::DELETE, ""),
     };
     send(host, method, &format!("/containers/{name}{suffix}"), None).await
 }
@@ -149,7 +153,8 @@ pub async fn has_container(host: &str, name: &str) -> Result<bool, DockerError> 
     }
 }
 
-/// Writes a file of root with mode 0600 into a directory of a container, like `docker cp`. `name` has at most 100 bytes.
+/// Writes a file of root with mode 0600 into a directory of a container, like `docker cp`. `name`
+/// has at most 100 bytes.
 ///
 /// # Errors
 /// If the container or the directory does not exist, or the engine refuses or is unreachable.
@@ -162,8 +167,8 @@ pub async fn copy_into(
 ) -> Result<(), DockerError> {
     const BLOCK: usize = 512;
 
-    // Header of a tar archive: name, mode, owner, group, size, time, checksum, type. Blanks stand for the checksum while
-    // it is computed.
+    // Header of a tar archive: name, mode, owner, group, size, time, checksum, type. Blanks stand
+    // for the checksum while it is computed.
     let mode = 0o600;
     let zero = 0;
     let size = content.len();
@@ -189,7 +194,7 @@ async fn request(
     body: Option<&serde_json::Value>,
     archive: Option<Vec<u8>>,
 ) -> Result<(Response<Incoming>, ConnectionTask), DockerError> {
-    let engine = Engine::parse(host).ok_or_else(|| {
+    let engine = EngineAddress::parse(host).ok_or_else(|| {
         TransportError::Connect("the address must begin with unix:// or tcp://".to_owned())
     })?;
     let stream = engine
@@ -267,7 +272,8 @@ pub(crate) async fn check_status(
 pub(crate) async fn parse<T: DeserializeOwned>(
     response: Response<Incoming>,
 ) -> Result<T, TransportError> {
-    // An image can make each description of its containers huge. Only one of those is in memory at a time.
+    // An image can make each description of its containers huge. Only one of those is in memory at
+    // a time.
     static LARGE_RESPONSE: Mutex<()> = Mutex::const_new(());
 
     let mut body = response.into_body();

@@ -1,6 +1,6 @@
 //! Translates a Docker container into the record of its interface (cli.md 4.8).
 
-use weave_endpoints::{Error, Files, Record, Runtime};
+use weave_endpoints::{ContainerFiles, Error, Record, Runtime};
 use weave_linux::container::{self, Container};
 use weave_linux::{NetError, resolv_conf};
 use weave_names::containers;
@@ -11,7 +11,8 @@ use crate::DockerContainer;
 use crate::inspect::NetworkEndpoint;
 pub use crate::lookup::{ids_matching, resolve};
 
-/// Returns whether the source of a bind mount is something that every host has, and not an application's data.
+/// Returns whether the source of a bind mount is something that every host has, and not an
+/// application's data.
 #[must_use]
 pub fn is_part_of_host(source: &str) -> bool {
     let trees = [
@@ -29,19 +30,19 @@ pub fn is_part_of_host(source: &str) -> bool {
         || trees.iter().any(|tree| path.starts_with(tree))
 }
 
-/// Returns the link by which `weave compose setup` says that the links to this name mean a service of the same project.
-/// To Docker it is one more alias.
+/// Returns the link by which `weave compose setup` says that the links to this name mean a service
+/// of the same project. To Docker it is one more alias.
 #[must_use]
 pub fn service_link(service: &str) -> String {
     format!("{service}:{service}._service")
 }
 
 /// Parses links of the forms `TARGET`, `TARGET:ALIAS` and `/TARGET:/CONTAINER/ALIAS`.
-fn links(texts: &[String]) -> Vec<containers::Link> {
+fn links(texts: &[String]) -> Vec<containers::ContainerLink> {
     let mut links = Vec::new();
     for text in texts {
         let (target, alias) = text.split_once(':').unwrap_or((text, text));
-        links.push(containers::Link {
+        links.push(containers::ContainerLink {
             alias: alias.rsplit('/').next().unwrap_or(alias).to_owned(),
             target: target.trim_start_matches('/').to_owned(),
             is_service: texts.contains(&service_link(target)),
@@ -63,8 +64,9 @@ impl DockerContainer {
         }
     }
 
-    /// Returns whether the container belongs to the Compose service `name`. A label of the image does not count, as an
-    /// image must not choose the name by which the operator's commands find a container.
+    /// Returns whether the container belongs to the Compose service `name`. A label of the image
+    /// does not count, as an image must not choose the name by which the operator's commands find a
+    /// container.
     #[must_use]
     pub fn is_service(&self, name: &str) -> bool {
         self.labels
@@ -74,7 +76,10 @@ impl DockerContainer {
     }
 
     /// Gives the description of this container its labels and its published ports.
-    pub(crate) fn label(&self, container: &mut weave_endpoints::Container) -> Result<(), Error> {
+    pub(crate) fn label(
+        &self,
+        container: &mut weave_endpoints::EndpointContainer,
+    ) -> Result<(), Error> {
         container.set_labels(self.labels.clone(), &self.inherited_labels())?;
         if let Some(endpoint) = &mut container.labels {
             endpoint.published.clone_from(&self.published);
@@ -83,8 +88,8 @@ impl DockerContainer {
     }
 
     /// Returns what the port of a starting container needs: its labels and its bandwidth limit.
-    pub(crate) fn for_port(&self) -> Result<weave_endpoints::Container, Error> {
-        let mut container = weave_endpoints::Container {
+    pub(crate) fn for_port(&self) -> Result<weave_endpoints::EndpointContainer, Error> {
+        let mut container = weave_endpoints::EndpointContainer {
             name: self.name.clone(),
             limits: self.bandwidth()?,
             has_chosen_mac: self.has_chosen_mac,
@@ -95,7 +100,8 @@ impl DockerContainer {
         Ok(container)
     }
 
-    /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's drivers.
+    /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's
+    /// drivers.
     pub(crate) fn as_client(
         &self,
         is_ours: impl Fn(&NetworkEndpoint) -> bool,
@@ -131,7 +137,11 @@ impl DockerContainer {
     }
 
     /// Describes the container's endpoint on one network to WeaveDNS.
-    fn membership(&self, endpoint: &NetworkEndpoint, is_weave: bool) -> containers::Membership {
+    fn membership(
+        &self,
+        endpoint: &NetworkEndpoint,
+        is_weave: bool,
+    ) -> containers::NetworkMembership {
         let mut names = Vec::new();
         // Docker resolves no names on its default bridge.
         if endpoint.network != "bridge" {
@@ -146,7 +156,7 @@ impl DockerContainer {
             );
         }
 
-        containers::Membership {
+        containers::NetworkMembership {
             network: endpoint.network.clone(),
             names,
             addresses: [&endpoint.address, &endpoint.ipv6_address]
@@ -164,8 +174,8 @@ impl DockerContainer {
         }
     }
 
-    /// Returns the record for a first interface, without options, bandwidth limits and additional source addresses. `opened` is the result of
-    /// [`Self::open`].
+    /// Returns the record for a first interface, without options, bandwidth limits and additional
+    /// source addresses. `opened` is the result of [`Self::open`].
     ///
     /// # Errors
     /// Fails if the labels are invalid, or the container has ended.
@@ -186,7 +196,7 @@ impl DockerContainer {
             .as_deref()
             .and_then(|name| name.split('.').next());
         container.dns_names.extend(self.fqdn());
-        container.files = Files {
+        container.files = ContainerFiles {
             hosts: self.hosts_file.clone(),
             resolv_conf: self.resolv_conf.clone(),
             hostname: hostname.unwrap_or_default().to_owned(),

@@ -10,14 +10,14 @@ use super::tls;
 
 /// Address of the Docker engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Engine {
+pub enum EngineAddress {
     /// `unix://PATH`
     Unix(PathBuf),
     /// `tcp://ADDRESS:PORT`, or `ADDRESS:PORT` without a scheme.
     Tcp(String),
 }
 
-impl Engine {
+impl EngineAddress {
     /// Parses the value of `DOCKER_HOST` or `--docker-api`. Returns `None` for an unknown scheme.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
@@ -55,15 +55,21 @@ mod tests {
     #[test]
     fn addresses_with_and_without_a_scheme_are_parsed() {
         for (text, engine) in [
-            ("unix:///a/b.sock", Some(Engine::Unix("/a/b.sock".into()))),
+            (
+                "unix:///a/b.sock",
+                Some(EngineAddress::Unix("/a/b.sock".into())),
+            ),
             (
                 "tcp://1.2.3.4:5/",
-                Some(Engine::Tcp("1.2.3.4:5".to_owned())),
+                Some(EngineAddress::Tcp("1.2.3.4:5".to_owned())),
             ),
-            ("host:2375", Some(Engine::Tcp("host:2375".to_owned()))),
+            (
+                "host:2375",
+                Some(EngineAddress::Tcp("host:2375".to_owned())),
+            ),
             ("ssh://host", None),
         ] {
-            assert_eq!(Engine::parse(text), engine, "{text}");
+            assert_eq!(EngineAddress::parse(text), engine, "{text}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Stream of container events from the Docker engine (control.md 1.12).
 //!
-//! Docker may be absent, start late or restart. Each connection therefore starts with a list of the running containers,
-//! so that no change between two connections is missed.
+//! Docker may be absent, start late or restart. Each connection therefore starts with a list of the
+//! running containers, so that no change between two connections is missed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -31,7 +31,8 @@ const ACTIONS: [&str; 11] = [
 ];
 /// Drivers of Docker's own networks.
 const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
-/// Number of bytes of an event that are read. Events carry the container's labels, whose size its image chooses.
+/// Number of bytes of an event that are read. Events carry the container's labels, whose size its
+/// image chooses.
 const MAX_EVENT: usize = 256 << 10;
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
@@ -61,19 +62,20 @@ pub enum EngineEvent {
 struct RawEvent {
     r#type: String,
     action: String,
-    actor: Actor,
+    actor: EventActor,
 }
 
 #[derive(Deserialize)]
-struct Actor {
+struct EventActor {
     #[serde(rename = "ID")]
     id: String,
     #[serde(rename = "Attributes", default)]
     attributes: BTreeMap<String, String>,
 }
 
-/// Follows the engine at `host` (`unix://…` or `tcp://…`) and never returns. `handle` may wait; events then queue in
-/// the socket. `retry_now` ends the pause before the next connection attempt, which grows from `first_pause`.
+/// Follows the engine at `host` (`unix://…` or `tcp://…`) and never returns. `handle` may wait;
+/// events then queue in the socket. `retry_now` ends the pause before the next connection attempt,
+/// which grows from `first_pause`.
 pub async fn watch<F: Future<Output = ()>>(
     host: &str,
     retry_now: &Notify,
@@ -86,7 +88,7 @@ pub async fn watch<F: Future<Output = ()>>(
 
     loop {
         let start = Instant::now();
-        let Ended { connected, reason } = follow_once(host, first, &mut handle).await;
+        let EventStreamEnd { connected, reason } = follow_once(host, first, &mut handle).await;
         if connected {
             handle(EngineEvent::Disconnected).await;
             first = false;
@@ -112,7 +114,7 @@ pub async fn watch<F: Future<Output = ()>>(
 }
 
 /// End of one attempt to follow the engine.
-struct Ended {
+struct EventStreamEnd {
     /// Whether the engine had listed its containers.
     connected: bool,
     reason: String,
@@ -123,12 +125,12 @@ async fn follow_once<F: Future<Output = ()>>(
     host: &str,
     first: bool,
     handle: &mut impl FnMut(EngineEvent) -> F,
-) -> Ended {
-    let failed = |reason| Ended {
+) -> EventStreamEnd {
+    let failed = |reason| EventStreamEnd {
         connected: false,
         reason,
     };
-    let lost = |reason| Ended {
+    let lost = |reason| EventStreamEnd {
         connected: true,
         reason,
     };
@@ -145,7 +147,7 @@ async fn follow_once<F: Future<Output = ()>>(
         Ok(followed) => followed,
         Err(failure) => return failed(failure.to_string()),
     };
-    let ids = match lookup::list(host, lookup::Selection::Running).await {
+    let ids = match lookup::list(host, lookup::ContainerSelection::Running).await {
         Ok(ids) => ids,
         Err(error) => return failed(error.to_string()),
     };
@@ -179,7 +181,8 @@ async fn follow_once<F: Future<Output = ()>>(
     }
 }
 
-/// Returns the events that `data` completes. Each is one line of JSON, and `line` keeps the beginning of the next.
+/// Returns the events that `data` completes. Each is one line of JSON, and `line` keeps the
+/// beginning of the next.
 fn read_events(line: &mut Vec<u8>, data: &[u8]) -> Result<Vec<EngineEvent>, serde_json::Error> {
     let mut events = Vec::new();
 
@@ -195,7 +198,8 @@ fn read_events(line: &mut Vec<u8>, data: &[u8]) -> Result<Vec<EngineEvent>, serd
 }
 
 fn parse_event(mut line: Vec<u8>) -> Result<RawEvent, serde_json::Error> {
-    // The attributes of an event that was cut short are left out. They follow its type, action and ID.
+    // The attributes of an event that was cut short are left out. They follow its type, action and
+    // ID.
     if line.len() == MAX_EVENT
         && let Some(attributes) = memmem::find(&line, br#","Attributes":"#)
     {
@@ -207,7 +211,7 @@ fn parse_event(mut line: Vec<u8>) -> Result<RawEvent, serde_json::Error> {
 }
 
 fn convert(event: RawEvent) -> Option<EngineEvent> {
-    let Actor { id, mut attributes } = event.actor;
+    let EventActor { id, mut attributes } = event.actor;
     let driver = attributes.get("type");
     let is_built_in = driver.is_some_and(|driver| BUILT_IN.contains(&driver.as_str()));
     // Some actions have details, as in `health_status: healthy`.

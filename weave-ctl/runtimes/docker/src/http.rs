@@ -1,4 +1,5 @@
-//! HTTP/1.1 client on any byte stream, for requests to Docker and for those of the command line to the daemon.
+//! HTTP/1.1 client on any byte stream, for requests to Docker and for those of the command line to
+//! the daemon.
 
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::{Body, Bytes, Incoming};
@@ -93,7 +94,8 @@ pub fn percent_encode(text: &str, kept: &[u8]) -> String {
 /// Reads a whole body of at most `limit` bytes.
 ///
 /// # Errors
-/// [`TransportError::TooLong`] if the body exceeds the limit; [`TransportError::Body`] if it is incomplete.
+/// [`TransportError::TooLong`] if the body exceeds the limit; [`TransportError::Body`] if it is
+/// incomplete.
 pub async fn read_body(body: Incoming, limit: usize) -> Result<Bytes, TransportError> {
     match Limited::new(body, limit).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),

@@ -1,4 +1,5 @@
-//! Tells what a container has from its image, whose author need not be trusted, from what the operator has given it.
+//! Tells what a container has from its image, whose author need not be trusted, from what the
+//! operator has given it.
 //!
 //! Docker merges both, so only a value that differs from the image's is certainly the operator's.
 
@@ -6,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 use weave_containers::ImageConfig;
-use weave_linux::bandwidth::{InvalidLimit, Limits};
+use weave_linux::bandwidth::{BandwidthLimits, InvalidLimit};
 use weave_types::sources::{self, InvalidSources, Sources};
 
 use crate::DockerContainer;
@@ -15,8 +16,8 @@ use crate::proxy::rules::VARIABLE;
 /// Label by which the operator makes all labels of the image count, with the value `true`.
 const TRUST: &str = "weave.trust-image";
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
-/// Labels that Compose gives to containers, but not to images. An image may have them, too, but cannot have its own ID,
-/// which is the value of `image`, and part of `config-hash` in Compose 1.
+/// Labels that Compose gives to containers, but not to images. An image may have them, too, but
+/// cannot have its own ID, which is the value of `image`, and part of `config-hash` in Compose 1.
 const STARTED_BY_COMPOSE: [&str; 4] = ["image", "config-hash", "container-number", "oneoff"];
 /// Labels that Compose gives to each container, and to the images that it builds.
 const SET_BY_COMPOSE: [&str; 3] = ["project", "service", "version"];
@@ -82,7 +83,8 @@ impl DockerContainer {
             .filter(|value| Some(*value) != of_image)
     }
 
-    /// Returns the keys of the labels that may come from the image: all of them if the image is unknown.
+    /// Returns the keys of the labels that may come from the image: all of them if the image is
+    /// unknown.
     #[must_use]
     pub fn inherited_labels(&self) -> BTreeSet<String> {
         if self.own_label(TRUST).is_some_and(|value| value == "true") {
@@ -102,8 +104,8 @@ impl DockerContainer {
             .collect()
     }
 
-    /// Returns the source addresses of the label `weave.allow-source`. That of an image never counts, not even if the
-    /// operator trusts its other labels.
+    /// Returns the source addresses of the label `weave.allow-source`. That of an image never
+    /// counts, not even if the operator trusts its other labels.
     ///
     /// # Errors
     /// If the label is invalid.
@@ -122,22 +124,22 @@ impl DockerContainer {
         self.labels.contains_key(RATE)
     }
 
-    /// Returns the bandwidth limits of the labels `weave.rate` and `weave.burst`; `None` without a rate. Labels of the
-    /// image count only as far as they restrict the container.
+    /// Returns the bandwidth limits of the labels `weave.rate` and `weave.burst`; `None` without a
+    /// rate. Labels of the image count only as far as they restrict the container.
     ///
     /// # Errors
     /// If a label is invalid.
-    pub fn bandwidth(&self) -> Result<Option<Limits>, InvalidLimit> {
+    pub fn bandwidth(&self) -> Result<Option<BandwidthLimits>, InvalidLimit> {
         let Some(rate) = self.labels.get(RATE) else {
             return Ok(None);
         };
 
         let inherited = self.inherited_labels();
-        let mut limits = Limits::parse(rate, self.labels.get(BURST).map(String::as_str));
+        let mut limits = BandwidthLimits::parse(rate, self.labels.get(BURST).map(String::as_str));
         if inherited.contains(BURST)
             && !limits.as_ref().is_ok_and(|limits| limits.has_short_burst())
         {
-            limits = Limits::parse(rate, None);
+            limits = BandwidthLimits::parse(rate, None);
         }
 
         if inherited.contains(RATE) {
@@ -154,7 +156,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a container that was created with the labels `given` from an image with the labels `of_image`.
+    /// Returns a container that was created with the labels `given` from an image with the labels
+    /// `of_image`.
     fn container(of_image: &str, given: &str) -> DockerContainer {
         let labels = |text: &str| -> BTreeMap<String, String> {
             let pairs = text
@@ -227,7 +230,7 @@ mod tests {
 
     #[test]
     fn an_image_lifts_no_bandwidth_limit() {
-        let limits = |burst| Some(Limits::parse("8mbit", burst).unwrap());
+        let limits = |burst| Some(BandwidthLimits::parse("8mbit", burst).unwrap());
         for (of_image, given, expected) in [
             ("weave.burst=1gb", "weave.rate=8mbit", limits(None)),
             ("weave.burst=invalid", "weave.rate=8mbit", limits(None)),

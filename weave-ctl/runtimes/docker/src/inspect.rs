@@ -1,6 +1,7 @@
 //! Container as the Docker engine describes it (`GET /containers/ID/json`).
 //!
-//! Every field but the ID may be missing or null, so that newer and older engines and lookalikes (Podman) can be read.
+//! Every field but the ID may be missing or null, so that newer and older engines and lookalikes
+//! (Podman) can be read.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,11 +15,12 @@ use weave_containers::ImageConfig;
 use weave_policy::published::PublishedPort;
 
 use crate::proxy::rules::{self, NotAttached, WeaveCidr};
-use crate::sandbox::Privileges;
+use crate::sandbox::ContainerPrivileges;
 
 /// Directory in containers at which the wait program is mounted (control.md 4.4).
 pub(crate) const WAIT_MOUNT: &str = "/w";
-/// Program that waits for the interface; first word of the entrypoint of attached containers (control.md 4.4).
+/// Program that waits for the interface; first word of the entrypoint of attached containers
+/// (control.md 4.4).
 pub(crate) const WAIT_PROGRAM: &str = "/w/w";
 
 /// Container that the Docker engine has described.
@@ -65,7 +67,7 @@ pub struct DockerContainer {
     pub has_restart_policy: bool,
     /// Whether the container has exited, and Docker is about to start it again.
     pub(crate) is_restarting: bool,
-    pub(crate) privileges: Privileges,
+    pub(crate) privileges: ContainerPrivileges,
     /// Environment variables, as `NAME=VALUE`.
     pub env: Vec<String>,
     /// Program and first arguments; the command follows them.
@@ -114,8 +116,8 @@ pub(crate) struct NetworkEndpoint {
 }
 
 impl NetworkEndpoint {
-    /// Returns whether this is an endpoint of the network with this ID and name. Before a container's first start, Docker has only
-    /// what the user has called the network.
+    /// Returns whether this is an endpoint of the network with this ID and name. Before a
+    /// container's first start, Docker has only what the user has called the network.
     pub(crate) fn is_on(&self, id: &str, name: &str) -> bool {
         self.network_id == id
             || self.network == name
@@ -146,8 +148,8 @@ pub(crate) struct GivenAddresses {
 }
 
 impl DockerContainer {
-    /// True if the container was created through the Docker API proxy. The entrypoint alone is no evidence, because an
-    /// image could join the network by choosing it.
+    /// True if the container was created through the Docker API proxy. The entrypoint alone is no
+    /// evidence, because an image could join the network by choosing it.
     #[must_use]
     pub fn waits_for_weave(&self) -> bool {
         self.uses_wait_program() && self.has_wait_mount
@@ -159,8 +161,8 @@ impl DockerContainer {
         self.entrypoint.first().map(String::as_str) == Some(WAIT_PROGRAM)
     }
 
-    /// True if `text` is the container's name, or its short or full ID. Docker itself accepts any prefix of an ID, so a
-    /// name like `db` may match another container's ID by chance.
+    /// True if `text` is the container's name, or its short or full ID. Docker itself accepts any
+    /// prefix of an ID, so a name like `db` may match another container's ID by chance.
     #[must_use]
     pub fn has_name_or_id(&self, text: &str) -> bool {
         self.name == text || (text.len() >= 12 && self.id.starts_with(text))
@@ -209,7 +211,7 @@ struct InspectResponse {
     #[serde(default)]
     image: String,
     #[serde(default)]
-    state: State,
+    state: InspectedState,
     #[serde(default)]
     config: Config,
     #[serde(default)]
@@ -221,24 +223,24 @@ struct InspectResponse {
     #[serde(default)]
     network_settings: NetworkSettings,
     #[serde(default)]
-    mounts: Option<Vec<Mount>>,
+    mounts: Option<Vec<InspectedMount>>,
     #[serde(default)]
     volumes: Option<BTreeMap<String, IgnoredAny>>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct State {
+struct InspectedState {
     running: bool,
     restarting: bool,
     paused: bool,
     pid: i64,
-    health: Option<Health>,
+    health: Option<InspectedHealth>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct Health {
+struct InspectedHealth {
     status: String,
 }
 
@@ -276,7 +278,7 @@ struct HostConfig {
     port_bindings: Option<PortMap>,
     publish_all_ports: bool,
     #[serde(flatten)]
-    privileges: Privileges,
+    privileges: ContainerPrivileges,
 }
 
 #[derive(Default, Deserialize)]
@@ -331,7 +333,7 @@ impl PortMap {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct Mount {
+struct InspectedMount {
     destination: String,
     r#type: String,
     #[serde(rename = "RW")]

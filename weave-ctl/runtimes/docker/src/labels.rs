@@ -1,4 +1,5 @@
-//! Reads the labels in Docker's descriptions. An image chooses their number and size, and the daemon keeps them in memory.
+//! Reads the labels in Docker's descriptions. An image chooses their number and size, and the
+//! daemon keeps them in memory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,16 +9,19 @@ use serde::de::{MapAccess, Visitor};
 use weave_policy::sandbox;
 use weave_policy::workload::{MAX_LABELS, check_key};
 
-/// Number of bytes of a value that are kept. It exceeds the limit of `weave.egress`, so that no list becomes valid by being cut.
+/// Number of bytes of a value that are kept. It exceeds the limit of `weave.egress`, so that no
+/// list becomes valid by being cut.
 const MAX_VALUE: usize = 9 << 10;
-/// Maximum length of a key that policies cannot select, in bytes, and the number of such labels that are kept.
+/// Maximum length of a key that policies cannot select, in bytes, and the number of such labels
+/// that are kept.
 const MAX_OTHER_KEY: usize = 256;
 const MAX_OTHER_LABELS: usize = 64;
 
 /// Labels by their keys; `None` for JSON's null.
 type Labels = Option<BTreeMap<String, String>>;
 
-/// Deserializes at most one label more than a container may have, so that the excess is still noticed and closes the container.
+/// Deserializes at most one label more than a container may have, so that the excess is still
+/// noticed and closes the container.
 pub(crate) fn bounded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
     deserializer.deserialize_any(BoundedLabels)
 }

@@ -1,4 +1,5 @@
-//! Docker integration: API client, API proxy, network plugin, and the translation of its containers into interfaces (control.md 1.12, 4).
+//! Docker integration: API client, API proxy, network plugin, and the translation of its containers
+//! into interfaces (control.md 1.12, 4).
 #![forbid(unsafe_code)]
 
 mod availability;
@@ -23,7 +24,7 @@ pub mod tls;
 pub mod wait_directories;
 
 pub use client::{
-    Action, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container,
+    ContainerAction, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container,
     inspect_container,
 };
 pub use inspect::DockerContainer;
@@ -31,7 +32,8 @@ pub use lookup::{
     delete_from_default_host, get_from_default_host, has_ended, post_to_default_host,
 };
 
-/// Sanitizes the text of an error. Docker's client prints it verbatim, and parts of it may come from an untrusted image.
+/// Sanitizes the text of an error. Docker's client prints it verbatim, and parts of it may come
+/// from an untrusted image.
 fn printable(error: &impl std::fmt::Display) -> String {
     let text = error.to_string();
     let lines: Vec<_> = text

@@ -1,6 +1,7 @@
 //! Queries to the Docker engine: state and description of containers.
 //!
-//! Most functions take the address of the engine; the others use `DOCKER_HOST` or the default socket. This module also has the few requests that change a container, such as killing it.
+//! Most functions take the address of the engine; the others use `DOCKER_HOST` or the default
+//! socket. This module also has the few requests that change a container, such as killing it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,13 +52,14 @@ impl ContainerSummary {
 /// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
 ///
 /// # Errors
-/// [`NetError::Inspect`] if there is no such container, or the engine refuses; [`NetError::NoDocker`] if it is
-/// unreachable.
+/// [`NetError::Inspect`] if there is no such container, or the engine refuses;
+/// [`NetError::NoDocker`] if it is unreachable.
 pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
     resolve_at(&default_host(), name_or_id).await
 }
 
-/// Sends a GET request to the engine at `DOCKER_HOST` or the default socket. `path` starts after the API version.
+/// Sends a GET request to the engine at `DOCKER_HOST` or the default socket. `path` starts after
+/// the API version.
 ///
 /// # Errors
 /// The engine's message, or the reason why there is no answer.
@@ -83,26 +85,27 @@ pub async fn delete_from_default_host(path: &str) -> Result<(), DockerError> {
     client::send(&default_host(), Method::DELETE, path, None).await
 }
 
-/// Returns the IDs of the running containers that match a filter of `docker ps`, such as `status` and `paused`.
+/// Returns the IDs of the running containers that match a filter of `docker ps`, such as `status`
+/// and `paused`.
 ///
 /// # Errors
 /// The engine's message, or the reason why there is no answer.
 pub async fn ids_matching(host: &str, key: &str, value: &str) -> Result<Vec<String>, DockerError> {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Listed {
+    struct ListedContainerId {
         id: String,
     }
 
     let filters = crate::http::percent_encode(&serde_json::json!({key: [value]}).to_string(), b"");
-    let listed: Vec<Listed> =
+    let listed: Vec<ListedContainerId> =
         client::get(host, &format!("/containers/json?filters={filters}")).await?;
 
     Ok(listed.into_iter().map(|container| container.id).collect())
 }
 
-/// True if the engine at `host` says that the container does not exist or does not run; false if the engine does not
-/// answer.
+/// True if the engine at `host` says that the container does not exist or does not run; false if
+/// the engine does not answer.
 pub async fn has_ended(host: &str, id: &str) -> bool {
     let state = container_state(host, id).await;
     matches!(state, ContainerState::Stopped | ContainerState::Missing)
@@ -118,7 +121,8 @@ pub async fn container_state(host: &str, id: &str) -> ContainerState {
     }
 }
 
-/// Kills a container through the engine, after which Docker's restart policy does not start the container again.
+/// Kills a container through the engine, after which Docker's restart policy does not start the
+/// container again.
 pub(crate) async fn kill(host: &str, id: &str) -> Result<(), NetError> {
     let killed = client::send(host, Method::POST, &format!("/containers/{id}/kill"), None).await;
     killed.map_err(|failure| inspect_error(host, id, failure))
@@ -144,8 +148,8 @@ pub(crate) async fn disable_restarts(host: &str, id: &str) -> Result<(), NetErro
     updated.map_err(|failure| inspect_error(host, id, failure))
 }
 
-/// Inspects a container and its image. An image that the engine does not describe, for example a deleted one, stays
-/// unknown.
+/// Inspects a container and its image. An image that the engine does not describe, for example a
+/// deleted one, stays unknown.
 pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
     with_image(host, inspect_alone(host, name_or_id).await?).await
 }
@@ -178,7 +182,8 @@ pub(crate) async fn with_image(
     Ok(container)
 }
 
-/// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow in names are refused.
+/// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow
+/// in names are refused.
 pub(crate) async fn inspect_alone(
     host: &str,
     name_or_id: &str,
@@ -225,14 +230,17 @@ fn inspect_error(host: &str, name_or_id: &str, failure: DockerError) -> NetError
 }
 
 /// Containers to list.
-pub(crate) enum Selection {
+pub(crate) enum ContainerSelection {
     Running,
     All,
 }
 
 /// Returns the full IDs of the selected containers at the engine `host`.
-pub(crate) async fn list(host: &str, selection: Selection) -> Result<Vec<String>, DockerError> {
-    let all = matches!(selection, Selection::All);
+pub(crate) async fn list(
+    host: &str,
+    selection: ContainerSelection,
+) -> Result<Vec<String>, DockerError> {
+    let all = matches!(selection, ContainerSelection::All);
     let found: Vec<ContainerSummary> =
         client::get(host, &format!("/containers/json?all={all}")).await?;
     Ok(found.into_iter().map(|container| container.id).collect())
@@ -254,12 +262,14 @@ pub(crate) async fn list_by_state(host: &str) -> Result<ContainerList, DockerErr
     Ok(list)
 }
 
-/// Returns ID, name and labels of the containers that do not run. The engine lists even those that it has locked.
+/// Returns ID, name and labels of the containers that do not run. The engine lists even those that
+/// it has locked.
 pub(crate) async fn list_stopped(host: &str) -> Result<Vec<DockerContainer>, DockerError> {
     list_stopped_on(host, |_| true).await
 }
 
-/// Like [`list_stopped`], for the containers whose `NetworkSettings.Networks` are accepted by `is_wanted`.
+/// Like [`list_stopped`], for the containers whose `NetworkSettings.Networks` are accepted by
+/// `is_wanted`.
 pub(crate) async fn list_stopped_on(
     host: &str,
     is_wanted: impl Fn(&Value) -> bool,
@@ -299,7 +309,8 @@ mod tests {
 
     use super::*;
 
-    /// Serves a Docker engine with the containers `web` (running), `again` (restarting) and `done` (stopped).
+    /// Serves a Docker engine with the containers `web` (running), `again` (restarting) and `done`
+    /// (stopped).
     fn engine(directory: &std::path::Path) -> String {
         let inspect = |Path(name): Path<String>| async move {
             let id = "0123456789abcdef".repeat(4);
@@ -363,7 +374,13 @@ mod tests {
         let done = resolve_at(&host, "done").await.unwrap();
         assert_eq!((done.running, done.pid, &done.domain), (false, None, &None));
         assert!(!done.uses_wait_program() && done.entrypoint == ["sh"]);
-        assert_eq!(list(&host, Selection::Running).await.unwrap().len(), 2);
+        assert_eq!(
+            list(&host, ContainerSelection::Running)
+                .await
+                .unwrap()
+                .len(),
+            2
+        );
         for (name, gone) in [
             ("web", false),
             ("again", true),

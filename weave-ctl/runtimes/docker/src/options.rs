@@ -15,13 +15,15 @@ pub const MESH_SOCKET: &str = "weavemesh.sock";
 /// Options of the Docker network plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PluginOptions {
-    /// Whether the user has requested the plugin explicitly, in which case a failure to start it ends the daemon.
+    /// Whether the user has requested the plugin explicitly, in which case a failure to start it
+    /// ends the daemon.
     pub asked: bool,
     /// Socket of the driver `weave`, or of the managed plugin.
     pub socket: Option<PathBuf>,
     /// Socket of the driver `weavemesh`.
     pub mesh_socket: Option<PathBuf>,
-    /// `Some` if the daemon runs as a managed plugin of Docker (v2); the value is whether multicast is routed.
+    /// `Some` if the daemon runs as a managed plugin of Docker (v2); the value is whether multicast
+    /// is routed.
     pub v2_multicast: Option<bool>,
 }
 
@@ -35,7 +37,7 @@ pub(crate) fn driver_name(socket: Option<&Path>) -> String {
 
 /// Activation of an optional part of the daemon.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Run {
+pub enum ActivationMode {
     #[default]
     Off,
     /// Enabled by default: started as soon as possible, errors are logged.
@@ -47,7 +49,7 @@ pub enum Run {
 /// Options of the Docker API proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxyOptions {
-    pub run: Run,
+    pub run: ActivationMode,
     /// Listen addresses, each with the text that the user gave.
     pub places: Vec<(String, ListenAddress)>,
     /// TLS options for TCP listeners.

@@ -1,6 +1,8 @@
-//! The part of a Compose project's placement that the daemon reads. `weave compose setup` writes it.
+//! The part of a Compose project's placement that the daemon reads. `weave compose setup` writes
+//! it.
 //!
-//! Each project has a directory beside the daemon's data directory. Compose reads a file there too, as whichever user runs it.
+//! Each project has a directory beside the daemon's data directory. Compose reads a file there too,
+//! as whichever user runs it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,7 +14,8 @@ use crate::DockerContainer;
 /// Labels that Compose gives to containers. The first is also on its networks and volumes.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";
-/// `True` for a container of `docker compose run`, and `False` for one of `up`. Images don't get it.
+/// `True` for a container of `docker compose run`, and `False` for one of `up`. Images don't get
+/// it.
 pub const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 /// [`root`] as Compose computes it when it reads a file.
@@ -51,7 +54,8 @@ pub fn directory_of(project: &str) -> Option<PathBuf> {
 }
 
 impl SavedPlacement {
-    /// Returns `None` unless the project was set up on this host. An unreadable file allows no service.
+    /// Returns `None` unless the project was set up on this host. An unreadable file allows no
+    /// service.
     #[must_use]
     pub fn read(project: &str) -> Option<Self> {
         let path = directory_of(project)?.join(FILE_NAME);
@@ -66,8 +70,9 @@ impl SavedPlacement {
 }
 
 impl DockerContainer {
-    /// Returns the container's service if that is placed elsewhere, or was added to the project later. Compose starts such a
-    /// service if it isn't given the host's file, or that file is out of date.
+    /// Returns the container's service if that is placed elsewhere, or was added to the project
+    /// later. Compose starts such a service if it isn't given the host's file, or that file is out
+    /// of date.
     pub(crate) fn unplaced_service(&self) -> Option<&String> {
         // An image that Compose has built has the other two labels.
         self.labels.get(ONE_OFF_LABEL)?;

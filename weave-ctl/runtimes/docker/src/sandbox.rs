@@ -5,13 +5,14 @@ use weave_containers::SandboxObstacle;
 
 use crate::DockerContainer;
 
-/// OCI runtimes whose containers use the host kernel's network stack, besides runc and its wrappers. podman calls its own `oci`.
+/// OCI runtimes whose containers use the host kernel's network stack, besides runc and its
+/// wrappers. podman calls its own `oci`.
 const NATIVE_RUNTIMES: [&str; 5] = ["", "crun", "youki", "nvidia", "oci"];
 
 /// Fields of `HostConfig` that say what a container's processes may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Privileges {
+pub(crate) struct ContainerPrivileges {
     privileged: bool,
     cap_add: Option<Vec<String>>,
     cap_drop: Option<Vec<String>>,
@@ -19,9 +20,9 @@ pub(crate) struct Privileges {
     runtime: Option<String>,
 }
 
-impl Privileges {
-    /// Returns whether the container has a capability, by the rules of Docker's `TweakCapabilities`. `is_default` says whether
-    /// it has that without any option.
+impl ContainerPrivileges {
+    /// Returns whether the container has a capability, by the rules of Docker's
+    /// `TweakCapabilities`. `is_default` says whether it has that without any option.
     fn has(&self, capability: &str, is_default: bool) -> bool {
         let is_dropped = lists(&self.cap_drop, capability);
 
@@ -65,7 +66,8 @@ impl Privileges {
     }
 }
 
-/// Returns whether a list has a capability. Docker accepts any letter case, with or without the prefix `CAP_`.
+/// Returns whether a list has a capability. Docker accepts any letter case, with or without the
+/// prefix `CAP_`.
 fn lists(list: &Option<Vec<String>>, capability: &str) -> bool {
     list.iter().flatten().any(|written| {
         let written = written.to_ascii_uppercase();

@@ -1,4 +1,5 @@
-//! TLS 1.2 and 1.3 for the Docker API proxy's TCP listeners (control.md 4.8) and for connections to the Docker engine.
+//! TLS 1.2 and 1.3 for the Docker API proxy's TCP listeners (control.md 4.8) and for connections to
+//! the Docker engine.
 
 use std::fs;
 use std::io;
@@ -142,7 +143,8 @@ pub fn client_directory(lookup: impl Fn(&str) -> Option<String>) -> PathBuf {
     PathBuf::from(home.unwrap_or_else(|| "/".to_owned())).join(".docker")
 }
 
-/// Returns the directory of the client certificates if `DOCKER_TLS_VERIFY` asks for TLS, else `None`.
+/// Returns the directory of the client certificates if `DOCKER_TLS_VERIFY` asks for TLS, else
+/// `None`.
 pub(super) fn client_directory_if_enabled() -> Option<PathBuf> {
     std::env::var("DOCKER_TLS_VERIFY")
         .ok()
@@ -160,7 +162,8 @@ pub fn check_client(address: &str) -> Result<(), String> {
     created.transpose().map(drop).map_err(|error| error.0)
 }
 
-/// Starts TLS with the engine at `address`, whose certificate must be issued by the authority in the directory.
+/// Starts TLS with the engine at `address`, whose certificate must be issued by the authority in
+/// the directory.
 pub(super) async fn connect(
     directory: &Path,
     address: &str,
@@ -186,7 +189,8 @@ fn connector(
 
     let cert = directory.join(CERT);
     let key = directory.join(KEY);
-    // Without a client certificate the engine may still accept the connection, as with Docker's own client.
+    // Without a client certificate the engine may still accept the connection, as with Docker's own
+    // client.
     let mut config = if cert.exists() || key.exists() {
         let (chain, secret) = load_key_pair(&cert, &key).map_err(|e| client_error(&e.0))?;
         let config = builder.with_client_auth_cert(chain, secret);

@@ -1,8 +1,8 @@
-//! Host directories with the wait helper, which the Docker API proxy mounts into containers at `/w` (control.md 4.4). The
-//! helper delays a container's command until the container is attached.
+//! Host directories with the wait helper, which the Docker API proxy mounts into containers at `/w`
+//! (control.md 4.4). The helper delays a container's command until the container is attached.
 //!
-//! The directories are in the data directory, not below /run: containers refer to them for life, Docker starts containers
-//! before weave when the host boots, and /run may be mounted `noexec`.
+//! The directories are in the data directory, not below /run: containers refer to them for life,
+//! Docker starts containers before weave when the host boots, and /run may be mounted `noexec`.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 const DIRECTORY: &str = "wait";
 /// File name of the wait helper in each directory.
 const PROGRAM: &str = "w";
-/// File beside the wait helper that limits what the helper waits for. Without the file, the helper waits for the
-/// interface and the multicast route.
+/// File beside the wait helper that limits what the helper waits for. Without the file, the helper
+/// waits for the interface and the multicast route.
 const MODE_FILE: &str = "way";
 /// Content of the file: wait for the interface only.
 const NO_MULTICAST: &str = "nomcast";
@@ -43,12 +43,13 @@ impl WaitDirectories {
         }
     }
 
-    /// Creates or updates the directories with the wait helper of this release. Containers that start meanwhile find either
-    /// the old or the new helper. `multicast` tells whether containers get a multicast route; it applies to existing
-    /// containers as well.
+    /// Creates or updates the directories with the wait helper of this release. Containers that
+    /// start meanwhile find either the old or the new helper. `multicast` tells whether containers
+    /// get a multicast route; it applies to existing containers as well.
     ///
     /// # Errors
-    /// Fails if the program lacks the wait helper, or a file cannot be written; the text names the file.
+    /// Fails if the program lacks the wait helper, or a file cannot be written; the text names the
+    /// file.
     pub fn prepare(data_dir: &Path, multicast: bool) -> io::Result<Self> {
         let helper = weave_embedded::WAIT_HELPER
             .bytes()
@@ -82,7 +83,8 @@ impl WaitDirectories {
             replace(&directory.join(PROGRAM), program, 0o555)?;
         }
 
-        // A container in a user namespace has to traverse the parent directories as "others", who may not list them.
+        // A container in a user namespace has to traverse the parent directories as "others", who
+        // may not list them.
         for directory in [data_dir.to_owned(), data_dir.join(DIRECTORY)] {
             let opened = fs::metadata(&directory)
                 .and_then(|meta| set_mode(&directory, meta.permissions().mode() | 0o011));
@@ -99,7 +101,8 @@ impl WaitDirectories {
     }
 }
 
-/// Sets the mode only if it differs, so that a correct mode causes no error on a read-only file system.
+/// Sets the mode only if it differs, so that a correct mode causes no error on a read-only file
+/// system.
 fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     if fs::metadata(path)?.permissions().mode() & 0o777 == mode & 0o777 {
         return Ok(());
@@ -107,8 +110,9 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// Writes a file unless its content and mode are already right: running containers share its inode. If writing fails
-/// for another reason than permissions (a full disk, for example), keeps an existing file and only logs a warning.
+/// Writes a file unless its content and mode are already right: running containers share its inode.
+/// If writing fails for another reason than permissions (a full disk, for example), keeps an
+/// existing file and only logs a warning.
 fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let same = fs::read(path).is_ok_and(|old| old == content);
     if same && fs::metadata(path).is_ok_and(|meta| meta.permissions().mode() & 0o777 == mode) {

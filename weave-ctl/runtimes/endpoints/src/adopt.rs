@@ -2,16 +2,17 @@
 //!
 //! The kernel tells the namespace behind a port, and the allocator the owner of its addresses.
 //!
-//! Adoption runs when the daemon starts. It also deletes unfinished ports, and tells network policy about the labels of all others.
+//! Adoption runs when the daemon starts. It also deletes unfinished ports, and tells network policy
+//! about the labels of all others.
 
 use std::net::IpAddr;
 
 use futures_util::future::join_all;
-use weave_linux::bandwidth::{self, Limits};
+use weave_linux::bandwidth::{self, BandwidthLimits};
 use weave_linux::bridge::{HOST_END, is_port};
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::link::Link;
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_linux::routes::{self, Route};
 use weave_linux::{
     NetError, Netns, attach, container, former_addresses, namespaces, plugin_pair, ps,
@@ -21,7 +22,7 @@ use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::sources::Sources;
 
 use crate::record::{identity, is_runtime_id};
-use crate::{Assigned, Endpoints, Error, Record, Runtime, State};
+use crate::{Assigned, Endpoints, EndpointsState, Error, Record, Runtime};
 
 impl Endpoints {
     /// Gives each port a record, and tells network policy the labels that it lacks.
@@ -31,7 +32,8 @@ impl Endpoints {
         let mut ports = state.nl.links().await?;
         ports.retain(|link| link.is_pair() && is_port(&link.name));
 
-        // The previous daemon ended while it was attaching these ports. Those with a saved record are created again later.
+        // The previous daemon ended while it was attaching these ports. Those with a saved record
+        // are created again later.
         let unfinished: Vec<_> = ports.extract_if(.., |port| port.is_unfinished).collect();
         for port in unfinished {
             state.deleter.delete(&port).await?;
@@ -83,7 +85,8 @@ impl Endpoints {
 
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
-            // A pod that was attached while policies were ignored has been taken for a container without labels.
+            // A pod that was attached while policies were ignored has been taken for a container
+            // without labels.
             container
                 .labels
                 .take_if(|labels| labels.pod.is_none() && labels.workload.labels.is_empty());
@@ -104,7 +107,7 @@ impl Endpoints {
             (None, None)
                 if !awaits_docker
                     && !settings.is_kubernetes
-                    && !port.marks.contains(&Mark::Labelled) =>
+                    && !port.marks.contains(&DeviceMark::Labelled) =>
             {
                 container.set_no_labels();
             }
@@ -125,11 +128,16 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Gives bandwidth limits to the container at `address`, if Weave Net has attached it and it has none.
+    /// Gives bandwidth limits to the container at `address`, if Weave Net has attached it and it
+    /// has none.
     ///
     /// # Errors
     /// If the kernel refuses, or the daemon stops.
-    pub async fn limit_inherited(&self, address: IpAddr, limits: Limits) -> Result<(), Error> {
+    pub async fn limit_inherited(
+        &self,
+        address: IpAddr,
+        limits: BandwidthLimits,
+    ) -> Result<(), Error> {
         let holders = self
             .records(|record: &Record| record.addresses.iter().any(|own| own.cidr.ip() == address))
             .await;
@@ -150,8 +158,8 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Handles the list of all of Docker's containers, running or not: forgets those that were removed, and ends the
-    /// wait of other runtimes' containers for Docker's labels.
+    /// Handles the list of all of Docker's containers, running or not: forgets those that were
+    /// removed, and ends the wait of other runtimes' containers for Docker's labels.
     pub async fn docker_has(&self, ids: &[String]) {
         self.0
             .forget_choices(|id: &str| ids.iter().all(|known| known != id))
@@ -172,7 +180,7 @@ impl Endpoints {
                 (Some(record), Ok(None)) if record.runtime.follows_docker() => slot.forget().await,
                 (Some(mut record), Ok(Some(port)))
                     if record.container.labels.is_none()
-                        && !port.marks.contains(&Mark::Labelled)
+                        && !port.marks.contains(&DeviceMark::Labelled)
                         && !self.settings().is_kubernetes =>
                 {
                     record.container.set_no_labels();
@@ -191,12 +199,13 @@ impl Endpoints {
     }
 }
 
-impl State {
+impl EndpointsState {
     /// Makes a port that Weave Net has created for a pod like a new one, and returns its new state.
     ///
-    /// Above all, the port gets its [`Identity`]. By that the BPF programs check the pod's source addresses, and recognise
-    /// its packets after kube-proxy has translated them. Outside Kubernetes a port stays as it is, because Weave Net's
-    /// containers may be routers, and nothing tells which.
+    /// Above all, the port gets its [`PortIdentity`]. By that the BPF programs check the pod's
+    /// source addresses, and recognise its packets after kube-proxy has translated them. Outside
+    /// Kubernetes a port stays as it is, because Weave Net's containers may be routers, and nothing
+    /// tells which.
     async fn update_inherited_port(&self, record: &Record, port: &Link) -> Result<Link, NetError> {
         let is_inherited_pod = self.settings.is_kubernetes && identity(port).is_none();
         let Some(mac) = record.interface.mac.filter(|_| is_inherited_pod) else {
@@ -212,13 +221,14 @@ impl State {
 
         // The identity comes last, because a port that has one is not updated again after a crash.
         let addresses = self.complete(&record.networks());
-        let identity = Identity::new(mac, addresses.iter().map(IpNetwork::ip));
+        let identity = PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip));
         identity.write(&self.nl, port.index).await?;
 
         self.nl.link(&port.name).await
     }
 
-    /// Makes the record of a port; `None` if neither its container nor an owner of its addresses is known.
+    /// Makes the record of a port; `None` if neither its container nor an owner of its addresses is
+    /// known.
     async fn identify(
         &self,
         port: &Link,
@@ -250,7 +260,8 @@ impl State {
         record.runtime = Runtime::Unknown;
         let own: Vec<_> = ipv4(&record.networks()).map(|cidr| cidr.addr).collect();
 
-        // A container may have added a neighbour's address to its own, so the name of its port decides between two owners.
+        // A container may have added a neighbour's address to its own, so the name of its port
+        // decides between two owners.
         let candidates = owners
             .iter()
             .filter(|(_, owned)| owned.iter().any(|cidr| own.contains(&cidr.addr)));
@@ -263,7 +274,8 @@ impl State {
                 address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
             }
 
-            // Network policy takes an address for its pod, so a pod must not keep those that it has given itself.
+            // Network policy takes an address for its pod, so a pod must not keep those that it has
+            // given itself.
             if self.settings.is_kubernetes && identity(port).is_none() {
                 record.addresses.retain(|address| address.allocated);
             }

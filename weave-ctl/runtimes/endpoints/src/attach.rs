@@ -1,7 +1,9 @@
-//! The one sequence that makes, changes or restores an interface (control.md 4.5): validate, get addresses, plug in,
-//! register names. After a failure, everything is as it was before.
+//! The one sequence that makes, changes or restores an interface (control.md 4.5): validate, get
+//! addresses, plug in, register names. After a failure, everything is as it was before.
 //!
-//! `Slot::attach` runs the sequence in a task of its own, so that a caller who gives up cannot leave an interface half made. The task keeps the earlier record and the addresses that it has taken, which is all that it needs to undo its work.
+//! `EndpointSlot::attach` runs the sequence in a task of its own, so that a caller who gives up
+//! cannot leave an interface half made. The task keeps the earlier record and the addresses that it
+//! has taken, which is all that it needs to undo its work.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,9 +17,9 @@ use tracing::Instrument as _;
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
 use weave_linux::attach::{AttachRequest, attach, reconfigure};
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::link::{Link, check_name};
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_linux::named_bridge::veth;
 use weave_linux::routes::Route;
 use weave_linux::{
@@ -31,10 +33,11 @@ use weave_types::network::{self, InvalidName, NetworkName};
 use weave_types::sources::Sources;
 use weave_types::usable;
 
-use crate::control::{Pending, Preference};
+use crate::control::{AddressPreference, Pending};
 use crate::degraded::{self, FORMER_ADDRESS, NAMES};
 use crate::{
-    Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, check_network, locked,
+    Assigned, EndpointSlot, Endpoints, EndpointsState, Error, Record, Runtime, UserChoices,
+    check_network, locked,
 };
 use weave_node::RequestError;
 use weave_node::policy::Labelling;
@@ -118,7 +121,7 @@ type PlanRoutes = Box<dyn Fn(&[IpNetwork]) -> Vec<Route> + Send + Sync>;
 
 /// Request for an interface.
 #[derive(Default)]
-pub struct Request {
+pub struct InterfaceRequest {
     /// Interface as it is to be. An existing one keeps its port, its addresses, and the labels and limits that are not
     /// given here.
     pub record: Record,
@@ -138,7 +141,7 @@ pub struct Request {
     pub is_from_image: bool,
 }
 
-impl From<Record> for Request {
+impl From<Record> for InterfaceRequest {
     fn from(record: Record) -> Self {
         Self {
             record,
@@ -149,16 +152,16 @@ impl From<Record> for Request {
 
 /// Interface that was made or changed.
 #[derive(Debug)]
-pub struct Attached {
+pub struct AttachOutcome {
     /// Its record.
     pub record: Record,
-    /// Addresses for [`Request::wanted`], in the same order.
+    /// Addresses for [`InterfaceRequest::wanted`], in the same order.
     pub addresses: Vec<IpNetwork>,
     /// Warnings for the user.
     pub notes: Vec<String>,
 }
 
-impl Attached {
+impl AttachOutcome {
     /// Writes the warnings to the log, for a request that no user waits for. Returns the record.
     pub fn log(self) -> Record {
         for note in &self.notes {
@@ -170,8 +173,8 @@ impl Attached {
 }
 
 /// One run of the sequence, with what is needed to undo it.
-struct Attaching {
-    slot: Slot,
+struct AttachTransaction {
+    slot: EndpointSlot,
     before: Option<Record>,
     /// Port of `before`, if it is the one to change.
     port: Option<Link>,
@@ -186,20 +189,21 @@ struct Attaching {
     lost: std::sync::Mutex<Vec<String>>,
 }
 
-impl Slot {
+impl EndpointSlot {
     /// Makes the interface, or changes it, or restores it. Dropping the future ends a wait for addresses; all other
     /// steps run to their end.
     ///
     /// # Errors
     /// If a step fails. The earlier ones are then undone.
-    pub async fn attach(self, mut request: Request) -> Result<Attached, Error> {
+    pub async fn attach(self, mut request: InterfaceRequest) -> Result<AttachOutcome, Error> {
         let (mut answer, answered) = oneshot::channel();
         let span = tracing::info_span!("attach", container = %request.record.container.name);
 
         tokio::spawn(async move {
             let result = async {
                 let attaching =
-                    Attaching::validate(self, &mut request.record, request.ns.take()).await?;
+                    AttachTransaction::validate(self, &mut request.record, request.ns.take())
+                        .await?;
                 let attached = attaching.act(request, answer.closed()).await;
                 if let (Ok(attached), Some(ns)) = (&attached, &attaching.ns) {
                     attaching
@@ -209,7 +213,8 @@ impl Slot {
                         .await;
                 }
 
-                // A stopping node answers no request. The next daemon goes on from the saved record.
+                // A stopping node answers no request. The next daemon goes on from the saved
+                // record.
                 if attached.is_err()
                     && let Err(error) = attaching.undo().await
                     && !error.is_stopping()
@@ -231,7 +236,7 @@ impl Slot {
     ///
     /// # Errors
     /// If there is no such port, or its rules cannot be enforced.
-    pub async fn admit_as(&self, container: crate::Container) -> Result<(), Error> {
+    pub async fn admit_as(&self, container: crate::EndpointContainer) -> Result<(), Error> {
         let mut record = self.record().ok_or(NetError::NotAttached)?;
         let port = self.port().await?.ok_or(NetError::NotAttached)?;
         record.container = container;
@@ -240,9 +245,13 @@ impl Slot {
     }
 }
 
-impl Attaching {
+impl AttachTransaction {
     /// Checks all that can be checked without a change, and completes `record` from the earlier one.
-    async fn validate(slot: Slot, record: &mut Record, ns: Option<Netns>) -> Result<Self, Error> {
+    async fn validate(
+        slot: EndpointSlot,
+        record: &mut Record,
+        ns: Option<Netns>,
+    ) -> Result<Self, Error> {
         let state = &slot.state;
         let before = slot.record();
         let mut port = slot.port().await?;
@@ -274,9 +283,9 @@ impl Attaching {
 
         let earlier = same
             .map(|same| same.chosen.clone())
-            .filter(|own| *own != Choices::default())
+            .filter(|own| *own != UserChoices::default())
             .unwrap_or_else(|| state.choices_for(&record.container.id));
-        record.chosen = Choices {
+        record.chosen = UserChoices {
             sources: record.chosen.sources.take().or(earlier.sources),
             ..earlier
         };
@@ -287,7 +296,8 @@ impl Attaching {
         check_name(&record.interface.name)?;
         usable::mtu(record.interface.mtu)?;
 
-        // All networks share one bridge, so a MAC address from the user could collide with that of another container. Use a random address on the bridge, and translate at the port.
+        // All networks share one bridge, so a MAC address from the user could collide with that of
+        // another container. Use a random address on the bridge, and translate at the port.
         let is_chosen = same.is_none()
             && record.runtime.owns_interface()
             && record.interface.mac.is_some()
@@ -297,7 +307,8 @@ impl Attaching {
             record.interface.substitute_mac = Some(local_unicast(rand::random()));
         }
 
-        // The MAC address is chosen here, so that the record can be saved while the interface is made.
+        // The MAC address is chosen here, so that the record can be saved while the interface is
+        // made.
         record
             .interface
             .mac
@@ -327,9 +338,9 @@ impl Attaching {
     /// Makes the changes. `cancelled` completes when nobody waits for the result any more.
     async fn act(
         &self,
-        mut request: Request,
+        mut request: InterfaceRequest,
         cancelled: impl Future<Output = ()>,
-    ) -> Result<Attached, Error> {
+    ) -> Result<AttachOutcome, Error> {
         let state = &self.slot.state;
         let mut record = std::mem::take(&mut request.record);
         let endpoints = Endpoints(state.clone());
@@ -383,7 +394,7 @@ impl Attaching {
             notes.extend(state.add_nameserver(&record, ns).await);
         }
 
-        Ok(Attached {
+        Ok(AttachOutcome {
             record,
             addresses,
             notes,
@@ -394,7 +405,7 @@ impl Attaching {
     async fn take_all(
         &self,
         record: &mut Record,
-        request: &Request,
+        request: &InterfaceRequest,
     ) -> Result<Vec<IpNetwork>, Error> {
         let inherited = match self.port {
             None => std::mem::take(&mut record.addresses),
@@ -422,7 +433,8 @@ impl Attaching {
             }
         }
 
-        // Docker identifies the container only after its plugin has allocated an address, so the predecessor's addresses can only be added now.
+        // Docker identifies the container only after its plugin has allocated an address, so the
+        // predecessor's addresses can only be added now.
         let is_described_now = self
             .before
             .as_ref()
@@ -465,7 +477,8 @@ impl Attaching {
         }
 
         for address in &outdated {
-            // The network may end with this address. If it has no successor, the request for a new address says so.
+            // The network may end with this address. If it has no successor, the request for a new
+            // address says so.
             if let Some(name) = before.network_of(*address) {
                 let _ = self.slot.state.control.subnet_of(name).await;
             }
@@ -499,7 +512,7 @@ impl Attaching {
         &self,
         record: &mut Record,
         wanted: &Wanted,
-        request: &Request,
+        request: &InterfaceRequest,
     ) -> Result<Assigned, Error> {
         let networks = self.slot.state.control.node.networks();
         let is_repeated = !request.is_explicit && record.runtime.follows_docker();
@@ -637,7 +650,7 @@ impl Attaching {
                     .allocate(
                         &record.owner,
                         subnet,
-                        Preference::of(preferred),
+                        AddressPreference::of(preferred),
                         record.runtime.lifetime(),
                     )
                     .await?;
@@ -671,7 +684,7 @@ impl Attaching {
         veth: Option<&Link>,
         is_explicit: bool,
     ) -> Result<Vec<String>, Error> {
-        let State { nl, settings, .. } = &*self.slot.state;
+        let EndpointsState { nl, settings, .. } = &*self.slot.state;
         let state = &self.slot.state;
         if let Some(veth) = veth {
             return state.adopt_veth(record, veth).await;
@@ -706,7 +719,8 @@ impl Attaching {
                 let admitted = attach(nl, &request, |port| async {
                     notes.extend(state.admit(record, port).await?);
                     if record.options.rewrite_hosts {
-                        // A container that waits for its interface reads the file as soon as that is up.
+                        // A container that waits for its interface reads the file as soon as that
+                        // is up.
                         let addresses = state.complete(&request.addrs);
                         let files = &record.container.files;
                         match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
@@ -876,7 +890,7 @@ fn lost_labels(before: &Record, after: &Record) -> Option<String> {
     (!lost.is_empty()).then(|| format!("the container no longer has {lost}: {why}"))
 }
 
-impl State {
+impl EndpointsState {
     fn attach_request<'a>(&'a self, record: &'a Record, ns: &'a Netns) -> AttachRequest<'a> {
         AttachRequest {
             ns,
@@ -894,7 +908,7 @@ impl State {
     async fn adopt_veth(&self, record: &Record, veth: &Link) -> Result<Vec<String>, Error> {
         let addresses = self.complete(&record.networks());
         let mac = record.interface.mac.unwrap_or_default();
-        let identity = Identity::new(mac, addresses.iter().map(IpNetwork::ip))
+        let identity = PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip))
             .seen_as(record.interface.substitute_mac)
             .allowing(record.sources().clone());
         veth::adopt(
@@ -930,16 +944,19 @@ impl State {
 
         let labelling = match record.container.labels.clone() {
             Some(labels) => {
-                // If the records are lost, the container must not pass for one without labels, which no policy selects.
+                // If the records are lost, the container must not pass for one without labels,
+                // which no policy selects.
                 let has_labels =
                     !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
-                Mark::Labelled.set(&self.nl, &port, has_labels).await?;
+                DeviceMark::Labelled
+                    .set(&self.nl, &port, has_labels)
+                    .await?;
                 Labelling::Known(Endpoint {
                     addresses,
                     ..labels
                 })
             }
-            None if port.marks.contains(&Mark::Labelled) => {
+            None if port.marks.contains(&DeviceMark::Labelled) => {
                 warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));
                 Labelling::Unknown(LABELS_LOST)
             }
@@ -959,7 +976,7 @@ impl Endpoints {
     /// # Errors
     /// Names the user of the address: this host, one of its containers, or, as far as it is known, one of another host.
     pub async fn check_unused(&self, id: &str, address: IpAddr) -> Result<(), Error> {
-        let State { nl, control, .. } = &*self.0;
+        let EndpointsState { nl, control, .. } = &*self.0;
 
         let others = self
             .records(|record: &Record| {

@@ -1,15 +1,15 @@
-//! Restores interfaces that another program has deleted, and releases what containers hold that ended without being
-//! detached.
+//! Restores interfaces that another program has deleted, and releases what containers hold that
+//! ended without being detached.
 //!
-//! The kernel deletes a port together with its container's network namespace. So a record without a port either has its
-//! namespace, and is restored, or has vanished.
+//! The kernel deletes a port together with its container's network namespace. So a record without a
+//! port either has its namespace, and is restored, or has vanished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_linux::{container, namespaces};
 
-use crate::{Endpoints, Error, Record, Request, Runtime, Slot};
+use crate::{EndpointSlot, Endpoints, Error, InterfaceRequest, Record, Runtime};
 
 /// Delay before addresses are released, so that a restarted container gets the same ones.
 const GRACE: Duration = Duration::from_secs(30);
@@ -22,12 +22,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Times at which containers were first found missing, by a name for one run of the container.
 #[derive(Default)]
-struct Missing {
+struct MissingContainers {
     earlier: BTreeMap<String, Instant>,
     current: BTreeMap<String, Instant>,
 }
 
-impl Missing {
+impl MissingContainers {
     /// Records that a container is missing. Returns whether all checks have found that for `limit`.
     fn has_lasted(&mut self, name: String, limit: Duration) -> bool {
         let since = self
@@ -49,7 +49,7 @@ impl Endpoints {
         }
         self.0.is_adopted.send_replace(true);
 
-        let mut missing = Missing::default();
+        let mut missing = MissingContainers::default();
         loop {
             let checked = async {
                 self.0.expire_past().await;
@@ -72,8 +72,8 @@ impl Endpoints {
         }
     }
 
-    /// Finds new paths for namespaces: a runtime with its own mounts starts their processes after the attachment, and the
-    /// process of `pid:N` may end before the others.
+    /// Finds new paths for namespaces: a runtime with its own mounts starts their processes after
+    /// the attachment, and the process of `pid:N` may end before the others.
     async fn find_hidden(&self) {
         let mut hidden = self
             .0
@@ -98,7 +98,7 @@ impl Endpoints {
         }
     }
 
-    async fn check_records(&self, missing: &mut Missing) -> Result<(), Error> {
+    async fn check_records(&self, missing: &mut MissingContainers) -> Result<(), Error> {
         let links = self.0.nl.links().await?;
         let ports: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link)).collect();
         let without_port = self.0.select(|record| {
@@ -107,7 +107,8 @@ impl Endpoints {
 
         let mut has_repaired = false;
         for found in without_port {
-            // A request may be working on the interface, or have done so since the links were listed.
+            // A request may be working on the interface, or have done so since the links were
+            // listed.
             let Some(slot) = self.try_lock(found.key()) else {
                 continue;
             };
@@ -140,12 +141,14 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Checks the owners that have addresses but no record: the daemon was killed in between, or a client of the HTTP
-    /// interface has asked for them. Only those are released whose name shows when they are no longer needed.
-    async fn check_owners(&self, missing: &mut Missing) -> Result<(), Error> {
+    /// Checks the owners that have addresses but no record: the daemon was killed in between, or a
+    /// client of the HTTP interface has asked for them. Only those are released whose name shows
+    /// when they are no longer needed.
+    async fn check_owners(&self, missing: &mut MissingContainers) -> Result<(), Error> {
         let recorded: BTreeSet<_> = crate::locked(&self.0.records).keys().cloned().collect();
 
-        // Listing the namespaces reads all of `/proc`, so it is done at most once, and only if an owner needs it.
+        // Listing the namespaces reads all of `/proc`, so it is done at most once, and only if an
+        // owner needs it.
         let listed = tokio::sync::OnceCell::new();
         for (owner, _) in self.control().owners().await? {
             let is_gone = match owner.as_str() {
@@ -173,8 +176,9 @@ impl Endpoints {
     }
 }
 
-impl Slot {
-    /// Removes the record of a container that Docker has removed. The allocator releases its addresses by itself.
+impl EndpointSlot {
+    /// Removes the record of a container that Docker has removed. The allocator releases its
+    /// addresses by itself.
     pub async fn forget(self) {
         if let Some(record) = self.record() {
             self.state.remember(&record).await;
@@ -188,7 +192,7 @@ impl Slot {
     async fn restore(self, record: Record) {
         let host = self.state.control.host.clone();
         let fault = format!("{} had lost its interface", record.container.name);
-        let request = Request {
+        let request = InterfaceRequest {
             timeout: Some(GRACE),
             ..record.into()
         };
@@ -197,13 +201,15 @@ impl Slot {
             .add("container", &fault, self.attach(request).await.map(drop));
     }
 
-    /// Releases the addresses and names of a vanished container. After a failure the next check tries again.
+    /// Releases the addresses and names of a vanished container. After a failure the next check
+    /// tries again.
     async fn collect(self, record: Option<Record>) {
         if self.release(record.as_ref(), None).await.is_err() {
             return;
         }
 
-        // Docker may start the container again, which then gets the same addresses if they are still free.
+        // Docker may start the container again, which then gets the same addresses if they are
+        // still free.
         let mut stopped = record
             .filter(|record| record.runtime.follows_docker() && self.state.settings.follows_docker);
         if let Some(record) = &mut stopped {

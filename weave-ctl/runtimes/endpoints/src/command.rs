@@ -1,6 +1,8 @@
-//! Requests of `weave attach`, `weave detach` and other commands that name a container (cli.md 4.8, 4.9).
+//! Requests of `weave attach`, `weave detach` and other commands that name a container (cli.md 4.8,
+//! 4.9).
 //!
-//! A command names a container by a `Target`, and may concern several of its interfaces. This module finds their records, and turns the command into one request for each.
+//! A command names a container by a `Target`, and may concern several of its interfaces. This
+//! module finds their records, and turns the command into one request for each.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,8 +18,8 @@ use weave_policy::workload::Labels;
 use weave_types::address::IpNetwork;
 use weave_types::sources;
 
-use crate::record::{Container, is_runtime_id};
-use crate::{Endpoints, Error, Record, Request, Runtime, Wanted};
+use crate::record::{EndpointContainer, is_runtime_id};
+use crate::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted};
 
 /// Warning about labels and limits of a container whose runtime makes a new interface for each run.
 const TEMPORARY: &str = "--label and --rate last only until the container restarts, because its runtime reattaches \
@@ -141,8 +143,8 @@ impl Endpoints {
             .records(|record| record.container.is_called(name))
             .await;
 
-        // A container's own name counts for more than another one's alias, and a running container for more than one
-        // that has ended.
+        // A container's own name counts for more than another one's alias, and a running container
+        // for more than one that has ended.
         let is_named: &dyn Fn(&Record) -> bool = &|record| record.container.name == *name;
         for is_preferred in [is_named, &|record| record.container.may_run()] {
             if found.iter().any(is_preferred) {
@@ -219,7 +221,8 @@ impl Endpoints {
             record.chosen.sources.get_or_insert(sources.parse()?);
         }
 
-        // A container that is attached to other subnets must not join the default one by a change of its settings.
+        // A container that is attached to other subnets must not join the default one by a change
+        // of its settings.
         let has_settings = labels.is_some() || record.options.bandwidth.is_some();
         let is_change = (has_settings || record.chosen.sources.is_some())
             && present.iter().any(|own| !own.port.is_empty());
@@ -243,7 +246,7 @@ impl Endpoints {
                 },
                 _ => record.clone(),
             };
-            requests.push(Request {
+            requests.push(InterfaceRequest {
                 wanted,
                 ..own.into()
             });
@@ -280,7 +283,7 @@ impl Endpoints {
 
     /// Executes requests for several interfaces, of which only the first may want addresses. That one comes last, so
     /// that a failure leaves only limits and labels to be set back.
-    async fn attach_all(&self, requests: Vec<Request>) -> Result<Changed, Error> {
+    async fn attach_all(&self, requests: Vec<InterfaceRequest>) -> Result<Changed, Error> {
         let mut changed = Changed::default();
         let mut done = Vec::<Record>::new();
 
@@ -352,7 +355,8 @@ impl Endpoints {
 
         let records = self.find(&request.target).await?;
 
-        // An address of the container may change in its next run, so the name is tied to its subnet.
+        // An address of the container may change in its next run, so the name is tied to its
+        // subnet.
         let own: Vec<_> = records.iter().flat_map(Record::networks).collect();
         let mut places: Vec<Option<IpNetwork>> = addresses
             .iter()
@@ -433,7 +437,7 @@ impl Endpoints {
         };
 
         let recorded = records.iter().map(|record| &record.container);
-        let descriptions: Vec<&Container> = running.into_iter().chain(recorded).collect();
+        let descriptions: Vec<&EndpointContainer> = running.into_iter().chain(recorded).collect();
         let stays_restricted = descriptions
             .iter()
             .any(|container| container.is_permanent_sandbox());
@@ -502,7 +506,8 @@ impl Endpoints {
 
         let mut addresses = Vec::new();
         for wanted in wanted {
-            // Addresses that the interface has are not validated, because Weave Net may have accepted ones that are now invalid.
+            // Addresses that the interface has are not validated, because Weave Net may have
+            // accepted ones that are now invalid.
             if let Wanted::Exact(address) = &wanted
                 && own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip()))
             {

@@ -1,6 +1,7 @@
 //! Interface to the rest of the daemon: addresses, names, network policy and the disk.
 //!
-//! `ControlPlane` wraps the handles of the node, the host and the store, and turns their messages into the requests that attaching and detaching need.
+//! `ControlPlane` wraps the handles of the node, the host and the store, and turns their messages
+//! into the requests that attaching and detaching need.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -8,22 +9,22 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
-use weave_api_types::waiting::Wait;
+use weave_api_types::waiting::AddressWait;
 pub use weave_ipam::operations::ANONYMOUS;
+pub use weave_ipam::operations::AddressPreference;
 use weave_ipam::operations::ClaimOptions;
-pub use weave_ipam::operations::Preference;
 use weave_linux::link::Link;
 use weave_names::containers;
-use weave_names::names::Filter;
+use weave_names::names::NameFilter;
 use weave_node::policy::Labelling;
-use weave_node::{ContainerLife, Detail, Input, RequestError};
-use weave_node_handle::{Allocation, NodeHandle};
+use weave_node::{ContainerLife, NodeInput, ReportDetail, RequestError};
+use weave_node_handle::{AllocateOptions, NodeHandle};
 use weave_reconciler::HostHandle;
 use weave_store::Store;
 use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
-use weave_types::network::{Holder, NetworkName, NetworkSpec};
+use weave_types::network::{NetworkHolder, NetworkName, NetworkSpec};
 
-use crate::{Endpoints, Error, Record, State};
+use crate::{Endpoints, EndpointsState, Error, Record};
 
 /// Time after which a request with a time limit fails if only another host could answer it.
 const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
@@ -33,7 +34,7 @@ pub type Pending = BoxFuture<'static, Result<(), RequestError>>;
 
 /// How long an owner keeps an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lifetime {
+pub enum AddressLifetime {
     /// Until a request releases it.
     UntilReleased,
     /// It is also released when Docker reports the end of its owner.
@@ -41,10 +42,11 @@ pub enum Lifetime {
 }
 
 /// Address that was allocated, but need not be on the disk yet.
-pub struct Allocated {
+pub struct AllocatedAddress {
     /// Address with the prefix length of its subnet.
     pub cidr: Cidr,
-    /// Completes when the address is saved. Until then another container could get it after a crash.
+    /// Completes when the address is saved. Until then another container could get it after a
+    /// crash.
     pub saved: Pending,
 }
 
@@ -54,23 +56,23 @@ pub struct ControlPlane {
     pub host: HostHandle,
     pub store: Arc<Store>,
     /// Server of WeaveDNS; `None` if disabled.
-    pub dns: Option<weave_dns_server::server::Handle>,
+    pub dns: Option<weave_dns_server::server::DnsServerHandle>,
 }
 
 impl ControlPlane {
     /// Claims an address, and waits until that is saved.
     ///
     /// # Errors
-    /// If the address belongs to another owner or host, the claim cannot be saved or is cancelled, or the daemon is
-    /// stopping.
+    /// If the address belongs to another owner or host, the claim cannot be saved or is cancelled,
+    /// or the daemon is stopping.
     pub async fn claim(
         &self,
         owner: &str,
         cidr: Cidr,
-        lifetime: Lifetime,
+        lifetime: AddressLifetime,
     ) -> Result<(), RequestError> {
         let options = ClaimOptions {
-            is_container: lifetime == Lifetime::UntilContainerEnds,
+            is_container: lifetime == AddressLifetime::UntilContainerEnds,
             no_error_on_unknown: false,
         };
         self.node.claim(owner, cidr, options).await
@@ -79,27 +81,27 @@ impl ControlPlane {
     /// Allocates an address, unless the owner has one in the subnet.
     ///
     /// # Errors
-    /// If the allocator refuses the subnet, the disk fails, the end of the container cancels the request, or the
-    /// daemon is stopping.
+    /// If the allocator refuses the subnet, the disk fails, the end of the container cancels the
+    /// request, or the daemon is stopping.
     pub async fn allocate(
         &self,
         owner: &str,
         subnet: Cidr,
-        preference: Preference,
-        lifetime: Lifetime,
-    ) -> Result<Allocated, RequestError> {
+        preference: AddressPreference,
+        lifetime: AddressLifetime,
+    ) -> Result<AllocatedAddress, RequestError> {
         let node = self.node.clone();
-        let allocation = Allocation {
+        let allocation = AllocateOptions {
             subnet: Some(subnet),
             preference,
-            is_container: lifetime == Lifetime::UntilContainerEnds,
+            is_container: lifetime == AddressLifetime::UntilContainerEnds,
             early: true,
         };
         let cidr = node.allocate(owner, allocation).await?;
 
         let owner = owner.to_owned();
         let saved = Box::pin(async move { node.confirm(&owner, cidr).await });
-        Ok(Allocated { cidr, saved })
+        Ok(AllocatedAddress { cidr, saved })
     }
 
     /// Returns the addresses of an owner, including those that it has lost to another host.
@@ -110,8 +112,8 @@ impl ControlPlane {
         self.node.addresses_of(owner).await
     }
 
-    /// Returns the subnet of the active network with this name. One that has lost its subnet to another network gets a
-    /// new one, and an external one is put in force.
+    /// Returns the subnet of the active network with this name. One that has lost its subnet to
+    /// another network gets a new one, and an external one is put in force.
     pub(crate) async fn subnet_of(&self, name: &NetworkName) -> Result<Cidr, Error> {
         let node = &self.node;
         let networks = node.networks();
@@ -132,7 +134,10 @@ impl ControlPlane {
             internal: Some(known.network.internal),
             ..NetworkSpec::from(name.clone())
         };
-        Ok(node.hold_network(spec, Holder::Addresses).await?.subnet)
+        Ok(node
+            .hold_network(spec, NetworkHolder::Addresses)
+            .await?
+            .subnet)
     }
 
     /// Returns all owners with their addresses.
@@ -167,8 +172,13 @@ impl ControlPlane {
     ///
     /// # Errors
     /// If the daemon is stopping.
-    pub async fn address_wait(&self) -> Result<Wait, RequestError> {
-        Ok(self.node.report(Detail::All).await?.report.address_wait())
+    pub async fn address_wait(&self) -> Result<AddressWait, RequestError> {
+        Ok(self
+            .node
+            .report(ReportDetail::All)
+            .await?
+            .report
+            .address_wait())
     }
 
     /// Tells WeaveDNS the scope and the networks of the queries from an interface.
@@ -184,7 +194,8 @@ impl ControlPlane {
         self.node.zone().write().containers.set(key, client);
     }
 
-    /// Makes WeaveDNS forget the lookups from the addresses that are new in a record, which were another container's.
+    /// Makes WeaveDNS forget the lookups from the addresses that are new in a record, which were
+    /// another container's.
     pub(crate) fn forget_lookups(&self, before: Option<&Record>, after: Option<&Record>) {
         let Some(dns) = &self.dns else { return };
 
@@ -211,7 +222,7 @@ impl ControlPlane {
         addr: Option<IpAddr>,
         name: Option<&str>,
     ) -> Result<(), RequestError> {
-        let filter = Filter {
+        let filter = NameFilter {
             container: Some(owner.to_owned()),
             addr,
             name: name.map(str::to_owned),
@@ -219,8 +230,8 @@ impl ControlPlane {
         self.node.remove_names(filter).await
     }
 
-    /// Waits until source validation by the port's alias and network policy apply to a port, and other hosts know its
-    /// container. Returns warnings.
+    /// Waits until source validation by the port's alias and network policy apply to a port, and
+    /// other hosts know its container. Returns warnings.
     pub(crate) async fn admit(
         &self,
         port: Link,
@@ -231,14 +242,14 @@ impl ControlPlane {
         self.node.admit_port(ifindex, labels).await
     }
 
-    /// Passes on an event of Docker, by which addresses and names are released. The node first learns which interfaces
-    /// have gone with the container.
+    /// Passes on an event of Docker, by which addresses and names are released. The node first
+    /// learns which interfaces have gone with the container.
     ///
     /// # Errors
     /// If the daemon is stopping.
     pub async fn tell(&self, life: ContainerLife) -> Result<(), RequestError> {
         self.host.settle().await?;
-        self.node.tell(Input::Container(life)).await;
+        self.node.tell(NodeInput::Container(life)).await;
         Ok(())
     }
 
@@ -264,13 +275,14 @@ impl ControlPlane {
     }
 }
 
-impl State {
-    /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another address implies.
+impl EndpointsState {
+    /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another address
+    /// implies.
     pub(crate) async fn claim(
         &self,
         owner: &str,
         address: IpNetwork,
-        lifetime: Lifetime,
+        lifetime: AddressLifetime,
     ) -> Result<(), Error> {
         if self.settings.default_subnet.is_none() {
             return Ok(());
@@ -292,8 +304,8 @@ impl State {
 }
 
 impl Endpoints {
-    /// Waits for a request for addresses, but at most for `limit`. Runtimes show nothing while they wait, so a request
-    /// that only another host could answer fails earlier.
+    /// Waits for a request for addresses, but at most for `limit`. Runtimes show nothing while they
+    /// wait, so a request that only another host could answer fails earlier.
     ///
     /// # Errors
     /// The error of the request, or [`Error::NoAddress`].
@@ -312,7 +324,7 @@ impl Endpoints {
             }
 
             waited += step;
-            let Wait { reason, needs_peer } = self.control().address_wait().await?;
+            let AddressWait { reason, needs_peer } = self.control().address_wait().await?;
             if needs_peer || Some(waited) == limit {
                 return Err(Error::NoAddress {
                     waited,

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::Notice;
 use weave_linux::link::Link;
-use weave_linux::problems::{Feature, Problem};
+use weave_linux::problems::{ContainerFeature, Problem};
 
 use crate::Endpoints;
 
-pub(crate) const NAMES: Feature = Feature {
+pub(crate) const NAMES: ContainerFeature = ContainerFeature {
     effect: "a name is missing from WeaveDNS",
     advice: "correct the name or alias, and create the container again",
 };
-pub(crate) const NAMESERVER: Feature = Feature {
+pub(crate) const NAMESERVER: ContainerFeature = ContainerFeature {
     effect: "WeaveDNS is missing from /etc/resolv.conf",
     advice: "create the container again with 'docker run $(weave dns-args)'",
 };
-pub(crate) const FORMER_ADDRESS: Feature = Feature {
+pub(crate) const FORMER_ADDRESS: ContainerFeature = ContainerFeature {
     effect: "an address from before the restart is missing",
     advice: "add another one with 'weave attach ADDRESS CONTAINER'",
 };

@@ -4,25 +4,27 @@ use std::net::IpAddr;
 
 use futures_util::future::{join_all, try_join_all};
 use tracing::Instrument as _;
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::{detach, multicast};
 use weave_types::address::{IpNetwork, ipv4};
 
-use crate::{Error, Record, Runtime, Slot};
+use crate::{EndpointSlot, Error, Record, Runtime};
 use weave_node::RequestError;
 
-/// Returns whether an address stays on the interface when the addresses `gone` are removed; `None` removes all.
+/// Returns whether an address stays on the interface when the addresses `gone` are removed; `None`
+/// removes all.
 fn stays(ip: IpAddr, gone: Option<&[IpNetwork]>) -> bool {
     gone.is_some_and(|gone| gone.iter().all(|address| address.ip() != ip))
 }
 
-impl Slot {
-    /// Removes the addresses `gone`, or all, from the interface, and releases them with their names. When this returns,
-    /// the container can no longer send from them. Succeeds if there is nothing to do, and runs to its end if the future
-    /// is dropped. Returns warnings.
+impl EndpointSlot {
+    /// Removes the addresses `gone`, or all, from the interface, and releases them with their
+    /// names. When this returns, the container can no longer send from them. Succeeds if there is
+    /// nothing to do, and runs to its end if the future is dropped. Returns warnings.
     ///
     /// # Errors
-    /// If the kernel refuses, and nothing is released; or if the disk refuses the release, which can then be repeated.
+    /// If the kernel refuses, and nothing is released; or if the disk refuses the release, which
+    /// can then be repeated.
     pub async fn detach(self, gone: Option<Vec<IpNetwork>>) -> Result<Vec<String>, Error> {
         let span = tracing::info_span!("detach", interface = %self.key);
         let detached = tokio::spawn(async move { self.detach_now(gone).instrument(span).await });
@@ -58,7 +60,8 @@ impl Slot {
         // A record that cannot be saved now is saved later, but an address stays allocated.
         let (_, released) = tokio::join!(self.store(after), self.release(Some(&before), gone));
 
-        // Runtimes detach containers that have ended. If this fails, the periodic check tries again.
+        // Runtimes detach containers that have ended. If this fails, the periodic check tries
+        // again.
         if before.runtime != Runtime::Cni
             && before.container.may_run()
             && let Ok(links) = self.state.nl.links().await
@@ -69,7 +72,8 @@ impl Slot {
         released.map(|()| note.into_iter().collect())
     }
 
-    /// Changes the interface of `before` to that of `after`, which has no further addresses; `None` deletes it.
+    /// Changes the interface of `before` to that of `after`, which has no further addresses; `None`
+    /// deletes it.
     pub(crate) async fn unplug(
         &self,
         before: &Record,
@@ -100,7 +104,7 @@ impl Slot {
         gone.retain(|address| !kept.contains(address));
         if !gone.is_empty() || before.sources() != after.sources() {
             let mac = after.interface.mac.unwrap_or_default();
-            let identity = Identity::new(mac, kept.iter().map(IpNetwork::ip))
+            let identity = PortIdentity::new(mac, kept.iter().map(IpNetwork::ip))
                 .seen_as(after.interface.substitute_mac)
                 .allowing(after.sources().clone());
             detach::remove_addresses(&state.nl, &port, ns.as_ref(), &identity, &gone).await?;
@@ -127,7 +131,8 @@ impl Slot {
         let control = &self.state.control;
         let owner = record.map_or(&self.key, |record| &record.owner);
 
-        // Docker releases the addresses of its plugin itself, and the container may have further interfaces.
+        // Docker releases the addresses of its plugin itself, and the container may have further
+        // interfaces.
         let of_plugin = record.filter(|record| record.runtime == Runtime::Plugin);
         let (addresses, named): (Vec<_>, Vec<_>) = match (of_plugin.map(Record::networks), gone) {
             (Some(own), _) => (
@@ -156,7 +161,8 @@ impl Slot {
             control.release_anonymous(second.addr).await?;
         }
 
-        // Removing names fails only if the disk does. Releasing the addresses then fails too, so that error is enough.
+        // Removing names fails only if the disk does. Releasing the addresses then fails too, so
+        // that error is enough.
         Ok(tokio::join!(names, addresses).1.map(drop)?)
     }
 }

@@ -36,7 +36,7 @@ pub enum Error {
     Implied(#[from] ImpliedAddress),
     /// A given address, subnet or MTU cannot work.
     #[error(transparent)]
-    Unusable(#[from] weave_types::usable::Unusable),
+    Unusable(#[from] weave_types::usable::UnusableValue),
     /// An image has chosen an address that this user has.
     #[error(
         "the image asks for an address that {0} has: choose another one with '-e WEAVE_CIDR=…'"

@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 use weave_linux::gateway::Use;
 use weave_linux::hosts_file::{self, StaticHost};
 use weave_linux::netns::HOST_ROOT;
-use weave_linux::resolv_conf::{self, Addition};
+use weave_linux::resolv_conf::{self, AddOutcome};
 use weave_linux::{NetError, Netlink, Netns, expose, underlay};
 use weave_types::address::{IpNetwork, ipv4};
 
-use crate::{Record, State};
+use crate::{EndpointsState, Record};
 
 /// Files on the host that are mounted into a container, and what its runtime has written into them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Files {
+pub struct ContainerFiles {
     /// File for `/etc/hosts`.
     pub hosts: Option<PathBuf>,
     /// File for `/etc/resolv.conf`.
@@ -41,9 +41,9 @@ pub fn on_host(path: &Path) -> PathBuf {
     }
 }
 
-impl Files {
-    /// Rewrites the hosts file with the container's addresses. The lines `given` replace those of the runtime for the
-    /// same name.
+impl ContainerFiles {
+    /// Rewrites the hosts file with the container's addresses. The lines `given` replace those of
+    /// the runtime for the same name.
     pub(crate) fn rewrite_hosts(
         &self,
         addresses: &[IpNetwork],
@@ -83,7 +83,7 @@ impl Files {
     }
 }
 
-impl State {
+impl EndpointsState {
     /// Returns the address at which a container with these addresses reaches WeaveDNS.
     fn nameserver(&self, addresses: &[IpNetwork]) -> Option<Ipv4Addr> {
         let server = *self.control.dns_address()?.ip();
@@ -95,8 +95,9 @@ impl State {
         expose::reachable_from(&own, &ipv4(addresses).collect::<Vec<_>>())
     }
 
-    /// Makes WeaveDNS the container's first nameserver. Returns a message for the user if the container keeps its
-    /// nameservers. Does nothing, silently, without such a file, or if WeaveDNS has no address for containers.
+    /// Makes WeaveDNS the container's first nameserver. Returns a message for the user if the
+    /// container keeps its nameservers. Does nothing, silently, without such a file, or if WeaveDNS
+    /// has no address for containers.
     pub(crate) async fn add_nameserver(&self, record: &Record, ns: &Netns) -> Option<String> {
         let name = &record.container.name;
         let files = &record.container.files;
@@ -123,8 +124,8 @@ impl State {
         crate::degraded::NAMESERVER.record(&record.port, added.as_ref().map(|_| ()));
 
         match added {
-            Ok(Addition::Added) => None,
-            Ok(Addition::Embedded) => Some(format!(
+            Ok(AddOutcome::Added) => None,
+            Ok(AddOutcome::Embedded) => Some(format!(
                 "{name} keeps Docker's own nameserver, for the names of its Docker networks; start it with \
                  'docker run $(weave dns-args)' for those of WeaveDNS as well"
             )),

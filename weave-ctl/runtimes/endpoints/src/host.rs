@@ -1,7 +1,8 @@
-//! The host's own addresses on the network, which are those of the bridge (control.md 7.4). Commands, CNI and Kubernetes all get
-//! them here.
+//! The host's own addresses on the network, which are those of the bridge (control.md 7.4).
+//! Commands, CNI and Kubernetes all get them here.
 //!
-//! An address may have several uses: as a service address, as a gateway, or for `weave expose`. It stays on the bridge until its last use is removed.
+//! An address may have several uses: as a service address, as a gateway, or for `weave expose`. It
+//! stays on the bridge until its last use is removed.
 
 use std::time::Duration;
 
@@ -13,11 +14,11 @@ use weave_api_types::v1::{Access, Route, schema};
 use weave_linux::NetError;
 use weave_linux::expose::{self, Masquerade, OWNER};
 use weave_linux::gateway::Use;
-use weave_node_handle::{Allocation, IfRemoved};
+use weave_node_handle::{AllocateOptions, IfRemoved};
 use weave_types::address::IpNetwork;
 use weave_types::usable;
 
-use crate::control::Lifetime;
+use crate::control::AddressLifetime;
 use crate::{Endpoints, Error, Wanted};
 
 /// Allocates addresses for this host, and adds them to the bridge: all of them, or none. A repetition gets the same ones.
@@ -161,7 +162,7 @@ impl Endpoints {
         let subnet = match wanted {
             Wanted::Exact(address) => {
                 self.0
-                    .claim(OWNER, *address, Lifetime::UntilReleased)
+                    .claim(OWNER, *address, AddressLifetime::UntilReleased)
                     .await?;
                 return Ok(*address);
             }
@@ -170,9 +171,9 @@ impl Endpoints {
         };
 
         self.settings().default_subnet.ok_or(Error::NoAllocation)?;
-        let allocation = Allocation {
+        let allocation = AllocateOptions {
             subnet,
-            ..Allocation::default()
+            ..AllocateOptions::default()
         };
 
         Ok(self

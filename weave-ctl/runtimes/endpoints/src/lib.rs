@@ -1,14 +1,16 @@
 //! Interfaces of containers: one saved [`Record`] for each, and one life cycle for all runtimes.
 //!
-//! The commands, Docker's proxy and plugins, CNI and netavark translate their requests into a record, lock its [`Slot`],
-//! and call [`Slot::attach`] or [`Slot::detach`]. Attaching again changes an interface, or restores a deleted one.
-//! [`Endpoints::run`] adopts interfaces without a record, restores deleted ones, and collects vanished containers.
-//! Addresses, names, network policy and the disk are behind [`ControlPlane`].
+//! The commands, Docker's proxy and plugins, CNI and netavark translate their requests into a
+//! record, lock its [`EndpointSlot`], and call [`EndpointSlot::attach`] or
+//! [`EndpointSlot::detach`]. Attaching again changes an interface, or restores a deleted one.
+//! [`Endpoints::run`] adopts interfaces without a record, restores deleted ones, and collects
+//! vanished containers. Addresses, names, network policy and the disk are behind [`ControlPlane`].
 //!
-//! An interface is *attached* while the port in its record exists, and *missing* when the port is gone. A missing
-//! interface is restored if its network namespace still exists. Otherwise its addresses and names are released after
-//! a grace period, and its record is removed, or stays without a port as *stopped* if Docker may start the container
-//! again. Only the holder of a record's [`Slot`] changes it, and [`Endpoints::lock`] waits until the interfaces that
+//! An interface is *attached* while the port in its record exists, and *missing* when the port is
+//! gone. A missing interface is restored if its network namespace still exists. Otherwise its
+//! addresses and names are released after a grace period, and its record is removed, or stays
+//! without a port as *stopped* if Docker may start the container again. Only the holder of a
+//! record's [`EndpointSlot`] changes it, and [`Endpoints::lock`] waits until the interfaces that
 //! existed at the start have been adopted.
 //!
 //! # Life cycle
@@ -21,8 +23,8 @@
 //! | collect | `collect.rs` | restores an interface whose namespace still exists; otherwise releases its addresses and names after 30 s |
 //! | remember | `past.rs` | keeps the address of an ended container for its successor, and the user's choices for its next run |
 //!
-//! Requests for one interface wait for each other; all others run at the same time. `ControlPlane` holds the handles
-//! of the node and the host.
+//! Requests for one interface wait for each other; all others run at the same time. `ControlPlane`
+//! holds the handles of the node and the host.
 
 mod adopt;
 mod attach;
@@ -44,16 +46,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-pub use attach::{Attached, InvalidRequest, Request, Wanted};
+pub use attach::{AttachOutcome, InterfaceRequest, InvalidRequest, Wanted};
 use control::ControlPlane;
 pub use error::Error;
-pub use files::{Files, on_host};
-pub use namespace::Namespace;
+pub use files::{ContainerFiles, on_host};
+pub use namespace::SavedNamespace;
 pub use networks::check_network;
-pub use record::{Assigned, Choices, Container, Options, Record, Runtime};
+pub use record::{Assigned, EndpointContainer, Options, Record, Runtime, UserChoices};
 use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
-use weave_linux::detach::Deleter;
+use weave_linux::detach::InterfaceDeleter;
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink, ipv6};
 use weave_node::RequestError;
@@ -64,7 +66,7 @@ use weave_types::usable;
 
 /// Launch options that concern containers.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct EndpointSettings {
     /// Name of the weave bridge.
     pub bridge: String,
     /// Subnet of containers that ask for no other; `None` if address allocation is off.
@@ -73,7 +75,8 @@ pub struct Settings {
     pub ipv6: Option<Ipv6Range>,
     /// Domain of WeaveDNS with its final dot; `None` if it is off.
     pub domain: Option<String>,
-    /// Whether the user has chosen the address of WeaveDNS, which otherwise answers at all addresses of the bridge.
+    /// Whether the user has chosen the address of WeaveDNS, which otherwise answers at all
+    /// addresses of the bridge.
     pub is_dns_address_chosen: bool,
     /// Whether the labels of pods come from the API server of Kubernetes.
     pub is_kubernetes: bool,
@@ -95,17 +98,17 @@ pub fn qualify(name: &str, domain: &str) -> String {
 
 /// Interfaces of this host's containers. Clones share their state.
 #[derive(Clone)]
-pub struct Endpoints(Arc<State>);
+pub struct Endpoints(Arc<EndpointsState>);
 
-struct State {
-    settings: Settings,
+struct EndpointsState {
+    settings: EndpointSettings,
     nl: Netlink,
-    deleter: Deleter,
+    deleter: InterfaceDeleter,
     control: ControlPlane,
-    /// Records by [`Record::key`]. Only the holder of a key's [`Slot`] changes its record.
+    /// Records by [`Record::key`]. Only the holder of a key's [`EndpointSlot`] changes its record.
     records: Mutex<BTreeMap<String, Record>>,
     /// Interfaces whose containers have ended, by their keys.
-    past: Mutex<BTreeMap<String, past::Past>>,
+    past: Mutex<BTreeMap<String, past::PastInterface>>,
     /// Locks of the keys that are in use.
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// Whether the interfaces that existed at the start have their records.
@@ -113,19 +116,20 @@ struct State {
     port_vanished: Notify,
 }
 
-/// Exclusive right to change the interface with one key. A runtime that gives up on a request sends the next one while
-/// the first still runs.
-pub struct Slot {
-    state: Arc<State>,
+/// Exclusive right to change the interface with one key. A runtime that gives up on a request sends
+/// the next one while the first still runs.
+pub struct EndpointSlot {
+    state: Arc<EndpointsState>,
     key: String,
     _lock: OwnedMutexGuard<()>,
 }
 
 impl Endpoints {
-    /// Starts with the records that an earlier daemon has saved. Requests wait until [`Self::run`] has begun.
+    /// Starts with the records that an earlier daemon has saved. Requests wait until [`Self::run`]
+    /// has begun.
     #[must_use]
     pub fn new(
-        settings: Settings,
+        settings: EndpointSettings,
         control: ControlPlane,
         mut saved: BTreeMap<String, Value>,
     ) -> Self {
@@ -150,9 +154,9 @@ impl Endpoints {
         }
 
         let nl = control.host.netlink().clone();
-        Self(Arc::new(State {
+        Self(Arc::new(EndpointsState {
             settings,
-            deleter: Deleter::new(nl.clone()),
+            deleter: InterfaceDeleter::new(nl.clone()),
             nl,
             control,
             records: Mutex::new(records),
@@ -165,7 +169,7 @@ impl Endpoints {
 
     /// Returns the launch options.
     #[must_use]
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &EndpointSettings {
         &self.0.settings
     }
 
@@ -182,7 +186,7 @@ impl Endpoints {
     }
 
     /// Waits until earlier requests for the interface with this [`Record::key`] have ended.
-    pub async fn lock(&self, key: &str) -> Slot {
+    pub async fn lock(&self, key: &str) -> EndpointSlot {
         self.adopted().await;
         self.slot(key, self.lock_of(key).lock_owned().await)
     }
@@ -221,7 +225,8 @@ impl Endpoints {
     pub fn port_vanished(&self, name: &str) {
         for record in self.0.select(|record| record.port == name) {
             self.0.port_vanished.notify_one();
-            // The allocator may release the address at any moment. A request that holds the lock deletes the port itself.
+            // The allocator may release the address at any moment. A request that holds the lock
+            // deletes the port itself.
             if let Some(slot) = self.try_lock(record.key()) {
                 let state = Arc::clone(&slot.state);
                 tokio::spawn(async move { state.remember(&record).await });
@@ -238,12 +243,12 @@ impl Endpoints {
 
     /// Locks a key without waiting; `None` if it is locked already.
     #[must_use]
-    pub fn try_lock(&self, key: &str) -> Option<Slot> {
+    pub fn try_lock(&self, key: &str) -> Option<EndpointSlot> {
         Some(self.slot(key, self.lock_of(key).try_lock_owned().ok()?))
     }
 
-    fn slot(&self, key: &str, lock: OwnedMutexGuard<()>) -> Slot {
-        Slot {
+    fn slot(&self, key: &str, lock: OwnedMutexGuard<()>) -> EndpointSlot {
+        EndpointSlot {
             state: Arc::clone(&self.0),
             key: key.to_owned(),
             _lock: lock,
@@ -259,7 +264,7 @@ impl Endpoints {
     }
 }
 
-impl State {
+impl EndpointsState {
     fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
         let all = locked(&self.records);
         all.values()
@@ -280,15 +285,15 @@ impl State {
     }
 }
 
-impl Slot {
+impl EndpointSlot {
     /// Returns the record with this key.
     #[must_use]
     pub fn record(&self) -> Option<Record> {
         locked(&self.state.records).get(&self.key).cloned()
     }
 
-    /// Returns the port of the record; `None` if either does not exist. A port that another program has renamed gets its
-    /// name back, as it still connects the container.
+    /// Returns the port of the record; `None` if either does not exist. A port that another program
+    /// has renamed gets its name back, as it still connects the container.
     ///
     /// # Errors
     /// If the kernel refuses.
@@ -315,7 +320,8 @@ impl Slot {
         nl.find_link(&record.port).await
     }
 
-    /// Replaces or removes the record. If the disk fails, the change holds nevertheless, and is saved later.
+    /// Replaces or removes the record. If the disk fails, the change holds nevertheless, and is
+    /// saved later.
     async fn store(&self, record: Option<Record>) -> Result<(), RequestError> {
         let before = match record.clone() {
             Some(record) => locked(&self.state.records).insert(self.key.clone(), record),
@@ -340,8 +346,9 @@ impl Slot {
     }
 }
 
-/// Tells WeaveDNS of an interface that is about to get names, because Docker has yet to describe its container.
-fn await_description(settings: &Settings, control: &ControlPlane, record: &Record) {
+/// Tells WeaveDNS of an interface that is about to get names, because Docker has yet to describe
+/// its container.
+fn await_description(settings: &EndpointSettings, control: &ControlPlane, record: &Record) {
     let is_undescribed = record.runtime == Runtime::Plugin && record.container.id.is_empty();
 
     if let Some(address) = record.addresses.first()

@@ -3,16 +3,16 @@
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use weave_linux::namespaces::Found;
+use weave_linux::namespaces::FoundNamespace;
 use weave_linux::netns::HOST_ROOT;
 use weave_linux::{NetError, Netns, namespaces};
 
 use crate::Error;
 
-/// Network namespace of a container. Paths, process IDs and inode numbers are all used again, so none of them alone
-/// shows that a namespace is the one that was attached.
+/// Network namespace of a container. Paths, process IDs and inode numbers are all used again, so
+/// none of them alone shows that a namespace is the one that was attached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Namespace {
+pub struct SavedNamespace {
     /// File that names the namespace.
     pub path: String,
     /// Inode number of that file.
@@ -20,12 +20,13 @@ pub struct Namespace {
     cookie: u64,
     /// ID of the boot during which the namespace was made.
     boot: String,
-    /// Process that has described the namespace. A command may see a `path` that the daemon does not.
+    /// Process that has described the namespace. A command may see a `path` that the daemon does
+    /// not.
     #[serde(default)]
     seen_by: u32,
 }
 
-impl Namespace {
+impl SavedNamespace {
     /// Describes the namespace that was opened at `path`.
     ///
     /// # Errors
@@ -58,11 +59,11 @@ impl Namespace {
     }
 
     /// Takes the path of the container that has this namespace. Returns whether there is one.
-    pub(crate) fn find_among(&mut self, all: &[Found]) -> bool {
+    pub(crate) fn find_among(&mut self, all: &[FoundNamespace]) -> bool {
         let found = all
             .iter()
             .find(|found| found.id.ino == self.inode)
-            .and_then(Found::open);
+            .and_then(FoundNamespace::open);
         let Some(found) = found else { return false };
 
         self.path = found.path;
@@ -78,14 +79,16 @@ impl Namespace {
             .or_else(|| self.below(&format!("/proc/{}/root", self.seen_by)))
     }
 
-    /// Opens the path below another root directory, if it leads to a namespace with the same inode number.
+    /// Opens the path below another root directory, if it leads to a namespace with the same inode
+    /// number.
     fn below(&self, root: &str) -> Option<Netns> {
         Netns::open_below(root.as_ref(), &self.path)
             .ok()
             .filter(|ns| ns.id().ino == self.inode)
     }
 
-    /// Opens the namespace, and corrects a path that is valid only in the mount or PID namespace of a command.
+    /// Opens the namespace, and corrects a path that is valid only in the mount or PID namespace of
+    /// a command.
     pub(crate) async fn locate(&mut self) -> Result<Netns, Error> {
         if !self.may_exist() {
             self.find_among(&namespaces::all().await);

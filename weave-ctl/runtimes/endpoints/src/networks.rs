@@ -1,13 +1,13 @@
 //! Decides on which network a requested address must be. No I/O.
 //!
-//! Membership follows from addresses, and a subnet can pass to another network while a container is stopped. So a
-//! record keeps the names of its networks, and each new address is compared with the network that was meant. Throughout,
-//! `None` stands for the default network.
+//! Membership follows from addresses, and a subnet can pass to another network while a container is
+//! stopped. So a record keeps the names of its networks, and each new address is compared with the
+//! network that was meant. Throughout, `None` stands for the default network.
 
 use std::net::IpAddr;
 
 use weave_types::address::{IpNetwork, ipv4};
-use weave_types::network::{self, NetworkName, Networks, State};
+use weave_types::network::{self, NetworkName, NetworkStanding, Networks};
 
 use crate::{Assigned, Error, Record, Wanted};
 
@@ -56,8 +56,8 @@ impl Wanted {
         }
     }
 
-    /// Returns whether the request leads to a named network, or into the pool, where one may later be created around
-    /// the address.
+    /// Returns whether the request leads to a named network, or into the pool, where one may later
+    /// be created around the address.
     pub(crate) fn may_be_named(&self, networks: &Networks) -> bool {
         let is_in_pool = networks
             .pool()
@@ -98,7 +98,8 @@ impl Record {
         let Some(entry) = networks.at(address.ip()) else {
             return self.network_of(address).is_some();
         };
-        entry.state != State::Active || self.network_of(address) != Some(&entry.network.name)
+        entry.state != NetworkStanding::Active
+            || self.network_of(address) != Some(&entry.network.name)
     }
 
     /// Records the networks that the addresses are on now.
@@ -116,12 +117,12 @@ impl Record {
 mod tests {
     use std::collections::BTreeSet;
 
-    use weave_types::network::{Entry, Holder, Network};
+    use weave_types::network::{Network, NetworkEntry, NetworkHolder};
 
     use super::*;
 
-    fn table(name: &str, state: State) -> Networks {
-        let entry = Entry {
+    fn table(name: &str, state: NetworkStanding) -> Networks {
+        let entry = NetworkEntry {
             network: Network {
                 name: name.parse().unwrap(),
                 subnet: "10.40.0.0/22".parse().unwrap(),
@@ -131,14 +132,14 @@ mod tests {
             state,
             created: 0,
             users: Vec::new(),
-            local: BTreeSet::from([Holder::Addresses]),
+            local: BTreeSet::from([NetworkHolder::Addresses]),
         };
         Networks::new("10.40.0.0/13".parse().ok(), None, vec![entry])
     }
 
     #[test]
     fn names_subnets_and_addresses_can_lead_to_a_named_network() {
-        let networks = table("shop", State::Active);
+        let networks = table("shop", NetworkStanding::Active);
         let may_be_named = |text: &str| text.parse::<Wanted>().unwrap().may_be_named(&networks);
         for text in [
             "network:any",
@@ -163,7 +164,7 @@ mod tests {
     #[test]
     fn an_address_is_outdated_when_its_network_has_changed() {
         let address: IpNetwork = "10.40.0.9/22".parse().unwrap();
-        let shop = table("shop", State::Active);
+        let shop = table("shop", NetworkStanding::Active);
         let mut record = Record::default();
         record.assign(Assigned::given(address));
         assert!(!record.is_outdated(address, &Networks::default()));
@@ -179,9 +180,9 @@ mod tests {
         );
         for changed in [
             Networks::default(),
-            table("blog", State::Active),
-            table("shop", State::Superseded),
-            table("shop", State::Blocked),
+            table("blog", NetworkStanding::Active),
+            table("shop", NetworkStanding::Superseded),
+            table("shop", NetworkStanding::Blocked),
         ] {
             assert!(record.is_outdated(address, &changed), "{changed:?}");
         }

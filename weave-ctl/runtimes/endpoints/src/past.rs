@@ -1,7 +1,9 @@
-//! Records of detached interfaces: the address, for a container that replaces the old one, and the user's choices, for the
-//! next run of the same container (control.md 4.11).
+//! Records of detached interfaces: the address, for a container that replaces the old one, and the
+//! user's choices, for the next run of the same container (control.md 4.11).
 //!
-//! A container with the same name and namespace counts as the successor of one that has ended, and gets its address if it starts within ten minutes. The entries are saved among the records, so they survive a restart of the daemon.
+//! A container with the same name and namespace counts as the successor of one that has ended, and
+//! gets its address if it starts within ten minutes. The entries are saved among the records, so
+//! they survive a restart of the daemon.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -11,13 +13,14 @@ use weave_policy::workload::Workload;
 use weave_types::address::{Address, Cidr, ipv4};
 
 use crate::record::is_runtime_id;
-use crate::{Choices, Endpoints, Error, Record, Runtime, State, locked};
+use crate::{Endpoints, EndpointsState, Error, Record, Runtime, UserChoices, locked};
 
 /// Beginning of the keys under which entries are saved among the records.
 pub(crate) const PREFIX: &str = "past:";
 /// Time for which an address waits for a container with the same name.
 const WAIT_FOR_SUCCESSOR: Duration = Duration::from_secs(600);
-/// Maximum number of entries. Those with choices do not expire, and podman does not tell when it removes a container.
+/// Maximum number of entries. Those with choices do not expire, and podman does not tell when it
+/// removes a container.
 const MAX_ENTRIES: usize = 4096;
 /// Interval and number of checks whether the kernel has removed the port of an ended container.
 const PORT_CHECKS: (Duration, usize) = (Duration::from_millis(50), 40);
@@ -25,7 +28,7 @@ const PORT_CHECKS: (Duration, usize) = (Duration::from_millis(50), 40);
 /// Interface whose container has ended.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct Past {
+pub(crate) struct PastInterface {
     /// ID, name and namespace of the container.
     id: String,
     name: (String, String),
@@ -35,7 +38,7 @@ pub(crate) struct Past {
     is_of_docker: bool,
     /// Addresses that weave had chosen.
     addresses: Vec<Cidr>,
-    chosen: Choices,
+    chosen: UserChoices,
     /// Time of the end, in Unix milliseconds.
     ended: u64,
 }
@@ -48,7 +51,7 @@ fn name_of(workload: &Workload) -> (String, String) {
     (workload.name.clone(), workload.namespace.clone())
 }
 
-impl Past {
+impl PastInterface {
     fn of(record: &Record) -> Option<Self> {
         let container = &record.container;
         let labels = container.labels.as_ref()?;
@@ -84,13 +87,14 @@ impl Past {
         })
     }
 
-    /// Returns the time for which the addresses still wait; zero also after a large step of the clock.
+    /// Returns the time for which the addresses still wait; zero also after a large step of the
+    /// clock.
     fn time_left(&self) -> Duration {
         WAIT_FOR_SUCCESSOR.saturating_sub(Duration::from_millis(now().abs_diff(self.ended)))
     }
 
     fn has_choices(&self) -> bool {
-        self.chosen != Choices::default()
+        self.chosen != UserChoices::default()
     }
 
     fn is_useful(&self) -> bool {
@@ -106,18 +110,19 @@ impl Past {
     }
 }
 
-impl State {
-    /// Saves an entry, or removes it. Nobody waits for the disk, as a lost entry costs only an address or a choice.
-    async fn save_past(&self, key: &str, entry: Option<Past>) {
+impl EndpointsState {
+    /// Saves an entry, or removes it. Nobody waits for the disk, as a lost entry costs only an
+    /// address or a choice.
+    async fn save_past(&self, key: &str, entry: Option<PastInterface>) {
         let value = entry.and_then(|entry| serde_json::to_value(entry).ok());
         let key = weave_store::attached_key(&format!("{PREFIX}{key}"));
         self.control
             .node
-            .tell(weave_node::Input::Save(key, value))
+            .tell(weave_node::NodeInput::Save(key, value))
             .await;
     }
 
-    async fn spare(&self, entry: &Past) {
+    async fn spare(&self, entry: &PastInterface) {
         for cidr in &entry.addresses {
             // Without address allocation there is nothing to spare.
             let _ = self.control.node.spare(cidr.addr, entry.time_left()).await;
@@ -135,7 +140,7 @@ impl State {
     /// Makes the entry of an interface whose container has ended, unless it has one.
     pub(crate) async fn remember(&self, record: &Record) {
         let Some(entry) =
-            Past::of(record).filter(|entry| entry.is_useful() && !entry.port.is_empty())
+            PastInterface::of(record).filter(|entry| entry.is_useful() && !entry.port.is_empty())
         else {
             return;
         };
@@ -168,8 +173,13 @@ impl State {
         }
     }
 
-    /// Changes the entries that `is_meant` selects, and removes those of them that have become useless.
-    async fn change_past(&self, is_meant: impl Fn(&Past) -> bool, change: impl Fn(&mut Past)) {
+    /// Changes the entries that `is_meant` selects, and removes those of them that have become
+    /// useless.
+    async fn change_past(
+        &self,
+        is_meant: impl Fn(&PastInterface) -> bool,
+        change: impl Fn(&mut PastInterface),
+    ) {
         let mut changed = Vec::new();
         locked(&self.past).retain(|key, entry| {
             if !is_meant(entry) {
@@ -194,14 +204,15 @@ impl State {
     pub(crate) async fn forget_choices(&self, is_removed: impl Fn(&str) -> bool) {
         self.change_past(
             |entry| entry.is_of_docker && entry.has_choices() && is_removed(&entry.id),
-            |entry| entry.chosen = Choices::default(),
+            |entry| entry.chosen = UserChoices::default(),
         )
         .await;
     }
 
-    /// Takes one added name, or all, from a stopped container that has this name or ID. Returns whether there is one.
+    /// Takes one added name, or all, from a stopped container that has this name or ID. Returns
+    /// whether there is one.
     pub(crate) async fn remove_past_names(&self, container: &str, name: Option<&str>) -> bool {
-        let is_meant = |entry: &Past| entry.name.0 == container || entry.id == container;
+        let is_meant = |entry: &PastInterface| entry.name.0 == container || entry.id == container;
         let is_known = locked(&self.past).values().any(is_meant);
 
         self.change_past(is_meant, |entry| {
@@ -215,14 +226,15 @@ impl State {
         is_known
     }
 
-    /// Returns the choices for a container that has this ID, from its other interfaces or from its previous run.
-    pub(crate) fn choices_for(&self, id: &str) -> Choices {
+    /// Returns the choices for a container that has this ID, from its other interfaces or from its
+    /// previous run.
+    pub(crate) fn choices_for(&self, id: &str) -> UserChoices {
         if !is_runtime_id(id) {
-            return Choices::default();
+            return UserChoices::default();
         }
 
         let mut siblings =
-            self.select(|other| other.container.id == id && other.chosen != Choices::default());
+            self.select(|other| other.container.id == id && other.chosen != UserChoices::default());
         if let Some(sibling) = siblings.pop() {
             return sibling.chosen;
         }
@@ -252,7 +264,7 @@ impl State {
                     .retain(|old| subnets.iter().all(|subnet| !subnet.contains(old.addr)));
                 entry.port.clear();
                 if entry.id == record.container.id {
-                    entry.chosen = Choices::default();
+                    entry.chosen = UserChoices::default();
                 }
             },
         )
@@ -271,8 +283,8 @@ impl Endpoints {
             .collect()
     }
 
-    /// Returns the addresses in `subnet` of the container that this one replaces, its own first, and takes them from that
-    /// container. Another one may have been given them since.
+    /// Returns the addresses in `subnet` of the container that this one replaces, its own first,
+    /// and takes them from that container. Another one may have been given them since.
     ///
     /// # Errors
     /// If the kernel or the disk fails.
@@ -304,7 +316,7 @@ impl Endpoints {
         };
 
         let all = entry.addresses_in(subnet);
-        let Past { owner, port, .. } = entry;
+        let PastInterface { owner, port, .. } = entry;
 
         // An owner that is locked is being attached again, or is the one who asks.
         let Some(slot) = self.try_lock(&owner) else {

@@ -1,6 +1,8 @@
 //! Record of one interface of a container. No I/O.
 //!
-//! A `Record` has all that is needed to make the interface again: its `Container`, its addresses, and the user's `Options` and `Choices`. Its `Runtime` decides who may change the interface, and how long it keeps its addresses.
+//! A `Record` has all that is needed to make the interface again: its `EndpointContainer`, its
+//! addresses, and the user's `Options` and `UserChoices`. Its `Runtime` decides who may change the
+//! interface, and how long it keeps its addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
 use weave_linux::attach::Interface;
-use weave_linux::bandwidth::Limits;
+use weave_linux::bandwidth::BandwidthLimits;
 use weave_linux::bridge::is_port;
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::link::Link;
 use weave_linux::{NetError, container};
 use weave_names::entry::NameScope;
@@ -22,8 +24,8 @@ use weave_types::hostname::Hostname;
 use weave_types::network::NetworkName;
 use weave_types::sources::Sources;
 
-use crate::control::Lifetime;
-use crate::{Error, Files, Namespace};
+use crate::control::AddressLifetime;
+use crate::{ContainerFiles, Error, SavedNamespace};
 
 /// Shortest beginning of an ID that counts as a name of its container.
 const SHORT_ID: usize = 12;
@@ -44,7 +46,7 @@ pub struct Record {
     pub port: String,
     /// Container, as its runtime describes it.
     #[schema(value_type = Object)]
-    pub container: Container,
+    pub container: EndpointContainer,
     /// Container end.
     #[schema(value_type = Object)]
     pub interface: Interface,
@@ -58,7 +60,7 @@ pub struct Record {
     pub options: Options,
     /// Choices of the user that hold for each run of the container, however it is attached.
     #[schema(value_type = Object)]
-    pub chosen: Choices,
+    pub chosen: UserChoices,
     /// Addresses of the container's predecessors, for clients that still use them, if Docker's plugin had already given it
     /// another one. They are among `addresses`, but have no names, and are not on the interface.
     #[schema(value_type = Vec<schema::Network>)]
@@ -68,7 +70,7 @@ pub struct Record {
 /// Choices of the user for one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Choices {
+pub struct UserChoices {
     /// Value of `--allow-source`, which overrides the label.
     pub sources: Option<Sources>,
     /// Names of `weave dns-add`, each with its addresses: one that is given by itself, those of the container in a subnet,
@@ -103,11 +105,11 @@ impl Runtime {
     }
 
     /// Returns how long the interface keeps its addresses.
-    pub(crate) fn lifetime(self) -> Lifetime {
+    pub(crate) fn lifetime(self) -> AddressLifetime {
         if self.follows_docker() {
-            Lifetime::UntilContainerEnds
+            AddressLifetime::UntilContainerEnds
         } else {
-            Lifetime::UntilReleased
+            AddressLifetime::UntilReleased
         }
     }
 
@@ -121,7 +123,7 @@ impl Runtime {
 /// Container, as its runtime describes it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Container {
+pub struct EndpointContainer {
     /// ID in the runtime, or `netns:NAME`; empty until Docker has told whose interface it has asked the plugin for.
     pub id: String,
     /// Name that its user knows.
@@ -129,11 +131,11 @@ pub struct Container {
     /// Further names that commands accept, such as the Compose service.
     pub aliases: Vec<String>,
     /// Network namespace, if it is known.
-    pub namespace: Option<Namespace>,
+    pub namespace: Option<SavedNamespace>,
     /// Name and labels in network policy, if they are known.
     pub labels: Option<Endpoint>,
     /// Bandwidth limits that the runtime asks for.
-    pub limits: Option<Limits>,
+    pub limits: Option<BandwidthLimits>,
     /// Additional source addresses that the container's label allows.
     pub sources: Sources,
     /// Whether the user has chosen the address that Docker's plugin is told.
@@ -146,7 +148,7 @@ pub struct Container {
     /// Names for WeaveDNS.
     pub dns_names: Vec<String>,
     /// Hosts file and `resolv.conf`.
-    pub files: Files,
+    pub files: ContainerFiles,
 }
 
 /// Address of an interface.
@@ -186,10 +188,10 @@ pub struct Options {
     pub add_hosts: Vec<String>,
     /// Limits of `--rate` and `--burst`, which override those of the runtime.
     #[schema(value_type = Option<Object>)]
-    pub bandwidth: Option<Limits>,
+    pub bandwidth: Option<BandwidthLimits>,
 }
 
-impl Container {
+impl EndpointContainer {
     /// Returns whether a user may mean this container by `name`.
     #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
@@ -198,9 +200,11 @@ impl Container {
         !name.is_empty() && (is_id || names.any(|own| own == name))
     }
 
-    /// Returns whether the network namespace is known, and may still exist; see [`Namespace::may_exist`].
+    /// Returns whether the network namespace is known, and may still exist; see [`SavedNamespace::may_exist`].
     pub(crate) fn may_run(&self) -> bool {
-        self.namespace.as_ref().is_some_and(Namespace::may_exist)
+        self.namespace
+            .as_ref()
+            .is_some_and(SavedNamespace::may_exist)
     }
 
     /// Returns whether the network namespace is known, but no longer at its path.
@@ -242,8 +246,8 @@ pub(crate) fn is_runtime_id(id: &str) -> bool {
 }
 
 /// Returns what the alias of a port says about its container.
-pub(crate) fn identity(port: &Link) -> Option<Identity> {
-    Identity::from_alias(port.alias.as_deref()?)
+pub(crate) fn identity(port: &Link) -> Option<PortIdentity> {
+    PortIdentity::from_alias(port.alias.as_deref()?)
 }
 
 impl Record {
@@ -262,12 +266,12 @@ impl Record {
             owner: found.id.clone(),
             runtime: Runtime::Namespace,
             port: found.port(),
-            container: Container {
+            container: EndpointContainer {
                 id: found.id.clone(),
                 name: found.id.clone(),
                 aliases: vec![found.display.clone()],
-                namespace: Some(Namespace::of(&found.ns, &found.path).await?),
-                ..Container::default()
+                namespace: Some(SavedNamespace::of(&found.ns, &found.path).await?),
+                ..EndpointContainer::default()
             },
             ..Self::default()
         })
@@ -299,7 +303,7 @@ impl Record {
 
     /// Returns the bandwidth limits in force.
     #[must_use]
-    pub fn limits(&self) -> Limits {
+    pub fn limits(&self) -> BandwidthLimits {
         let limits = self.options.bandwidth.or(self.container.limits);
         limits.unwrap_or_default()
     }
@@ -355,7 +359,7 @@ impl Record {
             .filter(|own| !self.inherited.contains(&own.cidr))
     }
 
-    /// Returns the addresses that an entry of [`Choices::names`] stands for.
+    /// Returns the addresses that an entry of [`UserChoices::names`] stands for.
     pub(crate) fn addresses_at(&self, place: Option<IpNetwork>) -> Vec<IpAddr> {
         let own = self.named_addresses().map(|own| own.cidr.ip());
         match place {
@@ -432,11 +436,11 @@ mod tests {
 
     #[test]
     fn a_short_beginning_of_an_id_is_no_name() {
-        let container = Container {
+        let container = EndpointContainer {
             id: "db".repeat(32),
             name: "shop-web-1".to_owned(),
             aliases: vec!["web".to_owned()],
-            ..Container::default()
+            ..EndpointContainer::default()
         };
         for (name, is_called) in [
             ("shop-web-1", true),

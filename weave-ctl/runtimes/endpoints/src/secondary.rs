@@ -1,15 +1,16 @@
 //! Beginning and end of a container's [secondary ports](weave_linux::secondary).
 
 use weave_linux::link::Link;
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_linux::{NetError, Netns, bridge, container_guard, secondary};
 use weave_reconciler::PendingInterface;
 
 use crate::record::is_runtime_id;
-use crate::{Container, Endpoints, Error, Record, State};
+use crate::{EndpointContainer, Endpoints, EndpointsState, Error, Record};
 
 impl Endpoints {
-    /// Waits until network policy applies to all interfaces of the container behind a port, and to those that it is about to get.
+    /// Waits until network policy applies to all interfaces of the container behind a port, and to
+    /// those that it is about to get.
     ///
     /// # Errors
     /// If there is no such port, or its rules cannot be enforced.
@@ -18,7 +19,7 @@ impl Endpoints {
         port: &str,
         pending: Vec<PendingInterface>,
     ) -> Result<(), Error> {
-        let State { nl, control, .. } = &*self.0;
+        let EndpointsState { nl, control, .. } = &*self.0;
         let port = nl.link(port).await?;
         let ifindex = port.index;
 
@@ -31,8 +32,9 @@ impl Endpoints {
     }
 }
 
-impl Container {
-    /// Returns whether this is a sandbox of a runtime. Such a container keeps its labels, and so its restriction, for life.
+impl EndpointContainer {
+    /// Returns whether this is a sandbox of a runtime. Such a container keeps its labels, and so
+    /// its restriction, for life.
     pub(crate) fn is_permanent_sandbox(&self) -> bool {
         let has_label = self
             .labels
@@ -43,9 +45,13 @@ impl Container {
     }
 }
 
-impl State {
-    /// Ends the rules of a container that a command has detached, unless it has another weave interface.
-    pub(crate) async fn lift_restriction(&self, container: &Container) -> Result<(), Error> {
+impl EndpointsState {
+    /// Ends the rules of a container that a command has detached, unless it has another weave
+    /// interface.
+    pub(crate) async fn lift_restriction(
+        &self,
+        container: &EndpointContainer,
+    ) -> Result<(), Error> {
         let Some(namespace) = &container.namespace else {
             return Ok(());
         };
@@ -71,7 +77,8 @@ impl State {
         Ok(())
     }
 
-    /// Removes the guard of a container that has just been attached again, if its rules have been deleted meanwhile.
+    /// Removes the guard of a container that has just been attached again, if its rules have been
+    /// deleted meanwhile.
     pub(crate) async fn remove_stale_guard(&self, record: &Record, ns: &Netns) {
         // A new rule is in force before its guard is written, so the guard is looked for first.
         if !container_guard::exists(ns).await {
@@ -92,11 +99,12 @@ impl State {
         }
     }
 
-    /// Releases the secondary ports of containers that are detached, and have had no rules. One that has only lost its weave
-    /// interface still has its record. `links` are all devices of the host.
+    /// Releases the secondary ports of containers that are detached, and have had no rules. One
+    /// that has only lost its weave interface still has its record. `links` are all devices of the
+    /// host.
     pub(crate) async fn release_secondary_ports(&self, links: &[Link]) -> Result<(), Error> {
         for port in secondary::orphans(links) {
-            if !port.marks.contains(&Mark::Restricted) && !self.has_record_for(port).await? {
+            if !port.marks.contains(&DeviceMark::Restricted) && !self.has_record_for(port).await? {
                 self.control
                     .host
                     .release_secondary_port(port.clone())
@@ -109,7 +117,8 @@ impl State {
 
     async fn has_record_for(&self, port: &Link) -> Result<bool, NetError> {
         for record in self.select(|record| !record.port.is_empty()) {
-            // Docker moves the interfaces of a starting container one by one, and describes it only afterwards.
+            // Docker moves the interfaces of a starting container one by one, and describes it only
+            // afterwards.
             let is_possible = match &record.container.namespace {
                 None => self
                     .nl

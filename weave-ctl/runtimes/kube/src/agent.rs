@@ -1,10 +1,11 @@
-//! Kubernetes agent, which keeps the peers in sync with the nodes: it admits and connects to the nodes, publishes this
-//! peer's key, adds it to the cluster's peer list, reports the node's network as available, and takes over the addresses
-//! of deleted nodes (control.md 5.6).
+//! Kubernetes agent, which keeps the peers in sync with the nodes: it admits and connects to the
+//! nodes, publishes this peer's key, adds it to the cluster's peer list, reports the node's network
+//! as available, and takes over the addresses of deleted nodes (control.md 5.6).
 //!
-//! The agent *waits for the API server* until it has the peer list and its own node, then *waits for the ring*, and
-//! is a *member* from then on. Only a member whose node exists writes the peer list. It reclaims a peer's addresses
-//! only while it reaches a majority of the members, and after it has saved a lock on that peer in the list.
+//! The agent *waits for the API server* until it has the peer list and its own node, then *waits
+//! for the ring*, and is a *member* from then on. Only a member whose node exists writes the peer
+//! list. It reclaims a peer's addresses only while it reaches a majority of the members, and after
+//! it has saved a lock on that peer in the list.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,35 +14,37 @@ use anyhow::Result;
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use weave_node::{Detail, NodeIdentity};
-use weave_node_handle::{Existing, NodeHandle, Removal};
-use weave_policy::kubernetes::Change;
+use weave_node::{NodeIdentity, ReportDetail};
+use weave_node_handle::{ExistingTargets, NodeHandle, RemovalMode};
+use weave_policy::kubernetes::WatchChange;
 
-use crate::api::{Api, CONFLICT, NODES, cause, status};
-use crate::nodes::Nodes;
-use crate::peer_list::{CONFIG_MAP, Entry, PeerList};
-use crate::settings::Settings;
-use crate::watch::Resource;
+use crate::api::{CONFLICT, KubeApi, NODES, cause, status};
+use crate::nodes::ClusterNodes;
+use crate::peer_list::{CONFIG_MAP, PeerList, PeerListEntry};
+use crate::settings::KubeSettings;
+use crate::watch::WatchedResource;
 
 /// Delay for which changes are collected.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// Range of the delay before unfinished work continues, in seconds. It is random, so that few nodes compete.
+/// Range of the delay before unfinished work continues, in seconds. It is random, so that few nodes
+/// compete.
 const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 
-/// Reason why the daemon must restart: it waits for the IPAM ring, but all nodes that had the ring were deleted.
+/// Reason why the daemon must restart: it waits for the IPAM ring, but all nodes that had the ring
+/// were deleted.
 #[derive(Debug)]
 pub struct RingIsLost;
 
-/// Runs the agent until the ring is lost; errors are retried. `host_ready` completes when the ring exists and pods can
-/// use the network, with the addresses of the bridge, separated by commas.
+/// Runs the agent until the ring is lost; errors are retried. `host_ready` completes when the ring
+/// exists and pods can use the network, with the addresses of the bridge, separated by commas.
 pub async fn run(
-    api: Api,
-    settings: &Settings,
+    api: KubeApi,
+    settings: &KubeSettings,
     daemon: NodeHandle,
     port: u16,
     host_ready: impl Future<Output = String>,
 ) -> RingIsLost {
-    let (sender, view) = watch::channel(View::default());
+    let (sender, view) = watch::channel(NodesView::default());
     tokio::select! {
         never = follow_nodes(&api, settings, &daemon, sender) => match never {},
         lost = keep_in_sync(api.clone(), settings, (daemon.clone(), port), view, host_ready) => lost,
@@ -50,20 +53,21 @@ pub async fn run(
 
 /// Latest state of the nodes.
 #[derive(Clone, Default)]
-struct View {
-    nodes: Nodes,
+struct NodesView {
+    nodes: ClusterNodes,
     /// Identity that this node has to publish.
     own: Option<NodeIdentity>,
 }
 
-/// Tells the daemon which peers are nodes. It waits for no request to the API server, so that a deletion takes effect at once.
+/// Tells the daemon which peers are nodes. It waits for no request to the API server, so that a
+/// deletion takes effect at once.
 async fn follow_nodes(
-    api: &Api,
-    settings: &Settings,
+    api: &KubeApi,
+    settings: &KubeSettings,
     daemon: &NodeHandle,
-    view: watch::Sender<View>,
+    view: watch::Sender<NodesView>,
 ) -> Infallible {
-    let mut changes = api.watch(Resource::at(NODES));
+    let mut changes = api.watch(WatchedResource::at(NODES));
     while let Some(change) = changes.next().await {
         view.send_if_modified(|view| {
             view.nodes.apply(change);
@@ -80,15 +84,15 @@ async fn follow_nodes(
 }
 
 async fn keep_in_sync(
-    api: Api,
-    settings: &Settings,
+    api: KubeApi,
+    settings: &KubeSettings,
     (daemon, port): (NodeHandle, u16),
-    mut view: watch::Receiver<View>,
+    mut view: watch::Receiver<NodesView>,
     host_ready: impl Future<Output = String>,
 ) -> RingIsLost {
-    let mut list_changes = api.watch(Resource {
+    let mut list_changes = api.watch(WatchedResource {
         fields: format!("metadata.name={CONFIG_MAP}"),
-        ..Resource::at(&api.config_maps())
+        ..WatchedResource::at(&api.config_maps())
     });
 
     let mut agent = Agent {
@@ -96,7 +100,7 @@ async fn keep_in_sync(
         settings,
         daemon,
         port,
-        nodes: Nodes::default(),
+        nodes: ClusterNodes::default(),
         targets: None,
         peer: None,
         bridge: None,
@@ -111,14 +115,14 @@ async fn keep_in_sync(
             Ok(()) = view.changed() => {}
             Some(change) = list_changes.next() => {
                 list = Some(PeerList::new(match change {
-                    Change::ReplaceAll(mut objects) => objects.pop(),
-                    Change::Upsert(object) => Some(object),
-                    Change::Delete(_) => None,
+                    WatchChange::ReplaceAll(mut objects) => objects.pop(),
+                    WatchChange::Upsert(object) => Some(object),
+                    WatchChange::Delete(_) => None,
                 }));
             }
             bridge = &mut host_ready, if agent.bridge.is_none() => agent.bridge = Some(bridge),
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                let View { nodes, own } = view.borrow().clone();
+                let NodesView { nodes, own } = view.borrow().clone();
                 agent.nodes = nodes;
                 let progress = agent.step(own, list.clone()).await.unwrap_or_else(|error| {
                     if status(&error) != Some(CONFLICT) {
@@ -127,12 +131,12 @@ async fn keep_in_sync(
                             "cannot update the peers of the cluster, trying again"
                         );
                     }
-                    Progress::Unfinished
+                    AgentProgress::Unfinished
                 });
                 due = match progress {
-                    Progress::Done => None,
-                    Progress::Unfinished => Some(Instant::now() + Duration::from_secs_f64(rand::random_range(RETRY_S))),
-                    Progress::RingIsLost => return RingIsLost,
+                    AgentProgress::Done => None,
+                    AgentProgress::Unfinished => Some(Instant::now() + Duration::from_secs_f64(rand::random_range(RETRY_S))),
+                    AgentProgress::RingIsLost => return RingIsLost,
                 };
                 continue;
             }
@@ -142,19 +146,19 @@ async fn keep_in_sync(
     }
 }
 
-enum Progress {
+enum AgentProgress {
     Done,
     Unfinished,
     RingIsLost,
 }
 
 struct Agent<'a> {
-    api: Api,
-    settings: &'a Settings,
+    api: KubeApi,
+    settings: &'a KubeSettings,
     daemon: NodeHandle,
     /// Default port of peers.
     port: u16,
-    nodes: Nodes,
+    nodes: ClusterNodes,
     /// Addresses that the daemon was last told to connect to.
     targets: Option<Vec<String>>,
     /// Name of this peer, once it has the IPAM ring.
@@ -162,57 +166,59 @@ struct Agent<'a> {
     /// Addresses of the bridge, once pods can use the network.
     bridge: Option<String>,
     /// Peer whose addresses could be reclaimed in the previous step.
-    candidate: Option<Entry>,
+    candidate: Option<PeerListEntry>,
 }
 
 impl Agent<'_> {
-    /// Does the work that the current state needs. `own` and `list` are `None` until they have been received.
+    /// Does the work that the current state needs. `own` and `list` are `None` until they have been
+    /// received.
     async fn step(
         &mut self,
         own: Option<NodeIdentity>,
         list: Option<PeerList>,
-    ) -> Result<Progress> {
+    ) -> Result<AgentProgress> {
         let node = &self.settings.node;
         let Some((identity, mut list)) = own.zip(list) else {
-            return Ok(Progress::Done);
+            return Ok(AgentProgress::Done);
         };
 
         // A deleted node must not change the peer list.
         if !self.nodes.contains(node) {
-            return Ok(Progress::Done);
+            return Ok(AgentProgress::Done);
         }
 
         if self.nodes.identity(node) != Some(identity) {
             self.api.set_identity(node, identity).await?;
-            // The other nodes have refused this one so far, so it dials them again when the watches report the change.
+            // The other nodes have refused this one so far, so it dials them again when the watches
+            // report the change.
             self.targets = None;
-            return Ok(Progress::Done);
+            return Ok(AgentProgress::Done);
         }
 
         let targets = self.nodes.peers_of(node);
         if self.settings.peers.is_none() && self.targets.as_ref() != Some(&targets) {
             self.daemon
-                .connect(&targets, Existing::Replace, self.port)
+                .connect(&targets, ExistingTargets::Replace, self.port)
                 .await?;
             self.targets = Some(targets);
         }
 
         if self.peer.is_none() {
-            let report = self.daemon.report(Detail::Metrics).await?.report;
+            let report = self.daemon.report(ReportDetail::Metrics).await?.report;
             if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
                 let waits =
                     self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
                 let is_lost = waits && list.members(&self.nodes).all(|entry| entry.node == *node);
                 return if is_lost {
-                    Ok(Progress::RingIsLost)
+                    Ok(AgentProgress::RingIsLost)
                 } else {
-                    Ok(Progress::Unfinished)
+                    Ok(AgentProgress::Unfinished)
                 };
             }
             self.peer = Some(report.router.name);
         }
 
-        let own = Entry {
+        let own = PeerListEntry {
             peer: self.peer.clone().unwrap_or_default(),
             node: node.clone(),
         };
@@ -228,18 +234,18 @@ impl Agent<'_> {
 
         if list.orphans(&self.nodes).next().is_none() {
             self.candidate = None;
-            return Ok(Progress::Done);
+            return Ok(AgentProgress::Done);
         }
 
         self.reclaim(list, &own.peer).await?;
-        Ok(Progress::Unfinished)
+        Ok(AgentProgress::Unfinished)
     }
 
     /// Takes over the addresses of one peer whose node was deleted, if that is safe.
     async fn reclaim(&mut self, mut list: PeerList, own: &str) -> Result<()> {
         let peers = self
             .daemon
-            .report(Detail::Metrics)
+            .report(ReportDetail::Metrics)
             .await?
             .report
             .router
@@ -247,16 +253,18 @@ impl Agent<'_> {
         let reachable = peers.into_iter().map(|peer| peer.name).collect();
         let found = list.reclaimable(own, &self.nodes, &reachable);
 
-        // Waiting for one step lets the latest changes of the ring arrive, also over new connections.
+        // Waiting for one step lets the latest changes of the ring arrive, also over new
+        // connections.
         let waited = std::mem::replace(&mut self.candidate, found.clone()).is_some();
         if !waited {
             return Ok(());
         }
-        let Some(Entry { peer, node }) = found else {
+        let Some(PeerListEntry { peer, node }) = found else {
             return Ok(());
         };
 
-        // The node may be so new that only the peer list shows it yet, so the API server is asked directly.
+        // The node may be so new that only the peer list shows it yet, so the API server is asked
+        // directly.
         if !node.is_empty() && self.api.get(NODES, &node).await?.is_some() {
             return Ok(());
         }
@@ -266,7 +274,7 @@ impl Agent<'_> {
 
         let count = self
             .daemon
-            .remove_peer(&peer, Removal::Checked)
+            .remove_peer(&peer, RemovalMode::Checked)
             .await?
             .unwrap_or(0);
         tracing::info!(

@@ -1,7 +1,8 @@
-//! Requests to the Kubernetes API server. Objects are plain JSON, so that one program works with all versions of
-//! Kubernetes.
+//! Requests to the Kubernetes API server. Objects are plain JSON, so that one program works with
+//! all versions of Kubernetes.
 //!
-//! `Api` wraps the client of the `kube` crate with the few requests that weave needs: for the peer list, for the status of its node, and for Events. Each request has a timeout.
+//! `KubeApi` wraps the client of the `kube` crate with the few requests that weave needs: for the
+//! peer list, for the status of its node, and for Events. Each request has a timeout.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use weave_policy::kubernetes::BRIDGE_ANNOTATION;
 use crate::nodes::{IDENTITY_ANNOTATION, WEAVE_IS_UP};
 use crate::objects::{NetworkPolicy, ObjectList, Pod};
 use crate::peer_list::{CONFIG_MAP, PeerList};
-use crate::watch::Resource;
+use crate::watch::WatchedResource;
 
 /// Time limit for one request.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,7 +41,7 @@ pub(crate) const CONFLICT: u16 = 409;
 
 /// Object that an Event is about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub enum KubeEventSubject {
     /// This node.
     Node,
     /// Pod with this namespace, name and UID.
@@ -49,10 +50,11 @@ pub enum Subject {
 
 /// Connection to the API server. Cheap to clone.
 #[derive(Clone)]
-pub struct Api(pub(crate) kube::Client);
+pub struct KubeApi(pub(crate) kube::Client);
 
-impl Api {
-    /// Creates a client from the service account of this pod, or from `KUBECONFIG`. No request is sent yet.
+impl KubeApi {
+    /// Creates a client from the service account of this pod, or from `KUBECONFIG`. No request is
+    /// sent yet.
     ///
     /// # Errors
     /// If there is neither.
@@ -67,7 +69,8 @@ impl Api {
         Ok(Self(config.try_into()?))
     }
 
-    /// Returns all objects at `path` that match a field selector, and the resource version of the list.
+    /// Returns all objects at `path` that match a field selector, and the resource version of the
+    /// list.
     pub(crate) async fn list(&self, path: &str, fields: &str) -> Result<(Vec<Value>, String)> {
         let mut params = ListParams::default().fields(fields).limit(PAGE_SIZE);
         let mut objects = Vec::new();
@@ -94,7 +97,8 @@ impl Api {
         }
     }
 
-    /// Returns whether the API server says that it has finished its start, and so knows all custom kinds.
+    /// Returns whether the API server says that it has finished its start, and so knows all custom
+    /// kinds.
     pub(crate) async fn has_started(&self) -> bool {
         let Ok(request) = Request::new("").get("readyz", &GetParams::default()) else {
             return false;
@@ -118,7 +122,8 @@ impl Api {
         ))
     }
 
-    /// Writes the peer list. Fails with [`CONFLICT`] if another node has changed the list since it was read.
+    /// Writes the peer list. Fails with [`CONFLICT`] if another node has changed the list since it
+    /// was read.
     pub(crate) async fn save(&self, list: &PeerList) -> Result<PeerList> {
         match self.put(&self.config_maps(), &list.config_map()).await {
             // Only the manifest of Weave Net lets a node create it.
@@ -171,14 +176,20 @@ impl Api {
     ///
     /// # Errors
     /// If the API server refuses.
-    pub async fn warn(&self, node: &str, subject: &Subject, id: &str, text: &str) -> Result<()> {
+    pub async fn warn(
+        &self,
+        node: &str,
+        subject: &KubeEventSubject,
+        id: &str,
+        text: &str,
+    ) -> Result<()> {
         let (namespace, object) = match subject {
             // As the kubelet does, so that `kubectl describe node` finds the Event.
-            Subject::Node => (
+            KubeEventSubject::Node => (
                 "default",
                 json!({"kind": "Node", "name": node, "uid": node}),
             ),
-            Subject::Pod([namespace, name, uid]) => (
+            KubeEventSubject::Pod([namespace, name, uid]) => (
                 namespace.as_str(),
                 json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": uid}),
             ),
@@ -200,8 +211,8 @@ impl Api {
         self.put(&path, &event).await.map(drop)
     }
 
-    /// Sets the condition `NetworkUnavailable` of a node to false, so that pods are scheduled there, and records the addresses
-    /// of its bridge.
+    /// Sets the condition `NetworkUnavailable` of a node to false, so that pods are scheduled
+    /// there, and records the addresses of its bridge.
     pub(crate) async fn set_network_available(&self, node: &str, bridge: &str) -> Result<()> {
         let now = Time(Timestamp::now());
         let patch = json!({"metadata": {"annotations": {BRIDGE_ANNOTATION: bridge}}, "status": {"conditions": [{
@@ -218,8 +229,8 @@ impl Api {
         self.patch_node(node, patch).await
     }
 
-    /// Removes the peer name and key from the node's annotations. The other nodes then admit it by its address, as they do
-    /// with Weave Net.
+    /// Removes the peer name and key from the node's annotations. The other nodes then admit it by
+    /// its address, as they do with Weave Net.
     ///
     /// # Errors
     /// If the API server does not answer, or refuses.
@@ -244,12 +255,13 @@ impl Api {
         self.list_typed(NETWORK_POLICIES, "").await
     }
 
-    /// Returns a stream that yields at first, and whenever a pod of weave's namespace changes on this node.
+    /// Returns a stream that yields at first, and whenever a pod of weave's namespace changes on
+    /// this node.
     #[must_use]
     pub fn watch_own_pods(&self, node: &str) -> BoxStream<'static, ()> {
-        let changes = self.watch(Resource {
+        let changes = self.watch(WatchedResource {
             fields: on_node(node),
-            ..Resource::at(&self.own_pods())
+            ..WatchedResource::at(&self.own_pods())
         });
 
         changes.map(drop).boxed()
@@ -308,8 +320,8 @@ pub(crate) fn status(error: &anyhow::Error) -> Option<u16> {
     }
 }
 
-/// Returns the cause of an error for the log. The whole chain of a `kube` error would repeat the same text at each
-/// level.
+/// Returns the cause of an error for the log. The whole chain of a `kube` error would repeat the
+/// same text at each level.
 #[must_use]
 pub fn cause(error: &anyhow::Error) -> String {
     match error.downcast_ref() {
@@ -324,7 +336,8 @@ pub(crate) fn metadata<'a>(object: &'a Value, field: &str) -> &'a str {
     object["metadata"][field].as_str().unwrap_or_default()
 }
 
-/// Removes large fields that do not concern the network. They make up most of the memory of a list of pods.
+/// Removes large fields that do not concern the network. They make up most of the memory of a list
+/// of pods.
 pub(crate) fn prune(mut object: Value) -> Value {
     let unused: [(&str, &[&str]); 3] = [
         ("metadata", &["managedFields"]),

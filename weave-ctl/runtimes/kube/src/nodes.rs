@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 use weave_node::{NodeIdentity, NodeList};
-use weave_policy::kubernetes::{BRIDGE_ANNOTATION, Change};
+use weave_policy::kubernetes::{BRIDGE_ANNOTATION, WatchChange};
 use weave_types::address::IpNetwork;
 
 use crate::api::metadata;
@@ -17,29 +17,30 @@ pub(crate) const WEAVE_IS_UP: &str = "WeaveIsUp";
 
 /// Nodes by name.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Nodes(BTreeMap<String, Node>);
+pub(crate) struct ClusterNodes(BTreeMap<String, NodeSummary>);
 
 #[derive(Debug, Clone)]
-struct Node {
+struct NodeSummary {
     /// Address of the node's daemon; `None` if the node has no address yet, or cannot run weave.
     address: Option<IpAddr>,
-    /// Addresses of its bridge as it has recorded them; `None` unless the condition `NetworkUnavailable` is false.
+    /// Addresses of its bridge as it has recorded them; `None` unless the condition
+    /// `NetworkUnavailable` is false.
     network: Option<String>,
     identity: Option<NodeIdentity>,
     /// All its addresses if it runs Weave Net, which publishes no identity.
     keyless: Vec<IpAddr>,
 }
 
-impl Nodes {
+impl ClusterNodes {
     pub(crate) fn new(objects: &[Value]) -> Self {
         Self(objects.iter().map(parse).collect())
     }
 
-    pub(crate) fn apply(&mut self, change: Change) {
+    pub(crate) fn apply(&mut self, change: WatchChange) {
         match change {
-            Change::ReplaceAll(objects) => *self = Self::new(&objects),
-            Change::Upsert(object) => self.0.extend([parse(&object)]),
-            Change::Delete(object) => drop(self.0.remove(metadata(&object, "name"))),
+            WatchChange::ReplaceAll(objects) => *self = Self::new(&objects),
+            WatchChange::Upsert(object) => self.0.extend([parse(&object)]),
+            WatchChange::Delete(object) => drop(self.0.remove(metadata(&object, "name"))),
         }
     }
 
@@ -69,8 +70,9 @@ impl Nodes {
         }
     }
 
-    /// Returns the addresses of all nodes, except the address of the node `own`. Addresses are compared instead of
-    /// names, because the Node object of a deleted machine may still have the same address.
+    /// Returns the addresses of all nodes, except the address of the node `own`. Addresses are
+    /// compared instead of names, because the Node object of a deleted machine may still have the
+    /// same address.
     pub(crate) fn peers_of(&self, own: &str) -> Vec<String> {
         let own = self.0.get(own).and_then(|node| node.address);
 
@@ -101,23 +103,25 @@ fn addresses(object: &Value, kind: &'static str) -> impl Iterator<Item = IpAddr>
         .filter_map(|item| item["address"].as_str()?.parse::<IpAddr>().ok())
 }
 
-/// Returns a node's first address of one type. IPv4 is preferred, because Weave Net peers do not support IPv6.
+/// Returns a node's first address of one type. IPv4 is preferred, because Weave Net peers do not
+/// support IPv6.
 fn preferred_address(object: &Value, kind: &'static str) -> Option<IpAddr> {
     addresses(object, kind).min_by_key(IpAddr::is_ipv6)
 }
 
-fn parse(object: &Value) -> (String, Node) {
+fn parse(object: &Value) -> (String, NodeSummary) {
     let is_windows = object["metadata"]["labels"]["kubernetes.io/os"] == "windows";
     let is_available = status_items(object, "conditions", "NetworkUnavailable")
         .any(|item| item["status"] == "False");
     let bridge = object["metadata"]["annotations"][BRIDGE_ANNOTATION].as_str();
     let identity = object["metadata"]["annotations"][IDENTITY_ANNOTATION].as_str();
 
-    // A node without a key is admitted by its address alone, so only allow that for nodes that have run a peer.
+    // A node without a key is admitted by its address alone, so only allow that for nodes that have
+    // run a peer.
     let has_peer = status_items(object, "conditions", "NetworkUnavailable")
         .any(|item| item["reason"] == WEAVE_IS_UP);
 
-    let node = Node {
+    let node = NodeSummary {
         identity: identity.and_then(NodeIdentity::parse),
         keyless: if has_peer && identity.is_none() {
             addresses(object, "InternalIP")
@@ -156,9 +160,9 @@ pub(crate) mod tests {
     }
 
     /// Returns the nodes `nN` with the addresses 192.0.2.N.
-    pub(crate) fn nodes(numbers: &[u8]) -> Nodes {
+    pub(crate) fn nodes(numbers: &[u8]) -> ClusterNodes {
         let one = |n| node(&format!("n{n}"), &[("InternalIP", &format!("192.0.2.{n}"))]);
-        Nodes::new(&numbers.iter().map(one).collect::<Vec<_>>())
+        ClusterNodes::new(&numbers.iter().map(one).collect::<Vec<_>>())
     }
 
     #[test]
@@ -171,7 +175,7 @@ pub(crate) mod tests {
                 json!([{"type": "NetworkUnavailable", "reason": WEAVE_IS_UP}]);
         }
         objects[0]["metadata"]["annotations"] = json!({IDENTITY_ANNOTATION: identity});
-        let members = Nodes::new(&objects).members(&[]);
+        let members = ClusterNodes::new(&objects).members(&[]);
         assert!(
             members
                 .identities
@@ -191,7 +195,7 @@ pub(crate) mod tests {
     #[test]
     fn each_other_node_has_at_most_one_peer_address() {
         let (internal, external) = ("InternalIP", "ExternalIP");
-        let nodes = Nodes::new(&[
+        let nodes = ClusterNodes::new(&[
             node("own", &[(internal, "10.0.0.1")]),
             node("replaced", &[(internal, "10.0.0.1")]),
             node(

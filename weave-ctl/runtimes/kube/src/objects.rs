@@ -1,7 +1,7 @@
 //! Kubernetes objects, with the fields that a migration from or to Weave Net reads.
 //!
-//! Types with a field `other` keep everything else there, so that they can be changed and written back without a loss,
-//! whatever the version of Kubernetes.
+//! Types with a field `other` keep everything else there, so that they can be changed and written
+//! back without a loss, whatever the version of Kubernetes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::{Selector, SelectorExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use weave_linux::bandwidth::{Limit, Limits};
+use weave_linux::bandwidth::{BandwidthLimit, BandwidthLimits};
 use weave_policy::Direction;
 
 /// Name of the DaemonSet, which weave shares with Weave Net.
@@ -257,8 +257,8 @@ impl Pod {
 
     /// Returns the limits that the pod's annotations ask for. An invalid annotation sets no limit.
     #[must_use]
-    pub fn bandwidth_limits(&self) -> Limits {
-        Limits {
+    pub fn bandwidth_limits(&self) -> BandwidthLimits {
+        BandwidthLimits {
             ingress: self
                 .limit("kubernetes.io/ingress-bandwidth")
                 .unwrap_or_default(),
@@ -268,9 +268,9 @@ impl Pod {
         }
     }
 
-    fn limit(&self, annotation: &str) -> Option<Limit> {
+    fn limit(&self, annotation: &str) -> Option<BandwidthLimit> {
         let bits_per_second = parse_quantity(self.metadata.annotations.get(annotation)?)?;
-        Limit::new(bits_per_second, 0).ok()
+        BandwidthLimit::new(bits_per_second, 0).ok()
     }
 }
 
@@ -295,8 +295,8 @@ impl PodSpec {
         })
     }
 
-    /// Returns whether a pod of [`DAEMON_SET`] has yet to be migrated. `kubectl apply` can leave `weave-npc` beside weave,
-    /// which cannot start then.
+    /// Returns whether a pod of [`DAEMON_SET`] has yet to be migrated. `kubectl apply` can leave
+    /// `weave-npc` beside weave, which cannot start then.
     #[must_use]
     pub fn needs_migration(&self) -> bool {
         self.runs_weave_net() || self.container(NPC_CONTAINER).is_some()
@@ -311,7 +311,8 @@ impl Container {
         found?.value.as_deref()
     }
 
-    /// Returns the options in `EXTRA_ARGS`, followed by the arguments. Weave Net's start scripts pass on both.
+    /// Returns the options in `EXTRA_ARGS`, followed by the arguments. Weave Net's start scripts
+    /// pass on both.
     #[must_use]
     pub fn options(&self) -> Vec<String> {
         let extra = self
@@ -359,7 +360,8 @@ impl NetworkPolicy {
         rules.filter_map(|rule| rule["ports"].as_array()).flatten()
     }
 
-    /// Returns whether a rule has a port's name instead of a number. `weave-npc` ignores the whole policy then.
+    /// Returns whether a rule has a port's name instead of a number. `weave-npc` ignores the whole
+    /// policy then.
     #[must_use]
     pub fn has_named_port(&self) -> bool {
         self.ports().any(|port| port["port"].is_string())

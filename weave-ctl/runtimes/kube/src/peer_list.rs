@@ -1,26 +1,29 @@
-//! List of the peers that share the IPAM ring, with their nodes, and locks for the removal of peers. Both are
-//! annotations of one ConfigMap, in Weave Net's format, so that a mixed cluster has one list (control.md 5.6).
+//! List of the peers that share the IPAM ring, with their nodes, and locks for the removal of
+//! peers. Both are annotations of one ConfigMap, in Weave Net's format, so that a mixed cluster has
+//! one list (control.md 5.6).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::nodes::Nodes;
+use crate::nodes::ClusterNodes;
 
 /// Name of the ConfigMap.
 pub(crate) const CONFIG_MAP: &str = "weave-net";
-/// Prefix of the annotations. A lock is named after the peer to remove, and contains the name of the removing peer.
+/// Prefix of the annotations. A lock is named after the peer to remove, and contains the name of
+/// the removing peer.
 const PREFIX: &str = "kube-peers.weave.works/";
 /// Annotation with the list.
 const PEERS: &str = "kube-peers.weave.works/peers";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry {
+pub(crate) struct PeerListEntry {
     #[serde(rename = "PeerName")]
     pub(crate) peer: String,
-    /// Name of the node; empty if the peer was separated from its node ([`PeerList::make_orphans`]), for example
-    /// because the node has started again without the peer's data.
+    /// Name of the node; empty if the peer was separated from its node
+    /// ([`PeerList::make_orphans`]), for example because the node has started again without the
+    /// peer's data.
     #[serde(rename = "NodeName")]
     pub(crate) node: String,
 }
@@ -30,11 +33,12 @@ pub(crate) struct PeerList {
     /// ConfigMap as it was read, with its resource version.
     object: Value,
     annotations: BTreeMap<String, String>,
-    entries: Vec<Entry>,
+    entries: Vec<PeerListEntry>,
 }
 
 impl PeerList {
-    /// Parses the ConfigMap. A missing or malformed list counts as empty: running peers add themselves again.
+    /// Parses the ConfigMap. A missing or malformed list counts as empty: running peers add
+    /// themselves again.
     pub(crate) fn new(config_map: Option<Value>) -> Self {
         let object = config_map
             .filter(|object| object["metadata"].is_object())
@@ -73,22 +77,28 @@ impl PeerList {
     }
 
     /// Returns the peers whose node exists.
-    pub(crate) fn members<'a>(&'a self, nodes: &'a Nodes) -> impl Iterator<Item = &'a Entry> {
+    pub(crate) fn members<'a>(
+        &'a self,
+        nodes: &'a ClusterNodes,
+    ) -> impl Iterator<Item = &'a PeerListEntry> {
         self.entries
             .iter()
             .filter(|entry| nodes.contains(&entry.node))
     }
 
     /// Returns the peers whose node does not exist.
-    pub(crate) fn orphans<'a>(&'a self, nodes: &'a Nodes) -> impl Iterator<Item = &'a Entry> {
+    pub(crate) fn orphans<'a>(
+        &'a self,
+        nodes: &'a ClusterNodes,
+    ) -> impl Iterator<Item = &'a PeerListEntry> {
         self.entries
             .iter()
             .filter(|entry| !nodes.contains(&entry.node))
     }
 
-    /// Adds a peer as the only one of its node: earlier peers of that node lose their node name, and a lock on the peer
-    /// is removed. Returns whether the list has changed.
-    pub(crate) fn register(&mut self, own: &Entry) -> bool {
+    /// Adds a peer as the only one of its node: earlier peers of that node lose their node name,
+    /// and a lock on the peer is removed. Returns whether the list has changed.
+    pub(crate) fn register(&mut self, own: &PeerListEntry) -> bool {
         let related = self
             .entries
             .iter()
@@ -105,7 +115,8 @@ impl PeerList {
         true
     }
 
-    /// Separates peers from the selected nodes, so that their addresses are reclaimed even if the nodes exist.
+    /// Separates peers from the selected nodes, so that their addresses are reclaimed even if the
+    /// nodes exist.
     pub(crate) fn make_orphans(&mut self, is_selected: impl Fn(&str) -> bool) {
         for entry in self
             .entries
@@ -116,14 +127,15 @@ impl PeerList {
         }
     }
 
-    /// Returns a peer whose addresses the peer `own` may take over: it has no node, is unreachable, and is not locked
-    /// by another member. `reachable` contains the peers in the topology, including `own`.
+    /// Returns a peer whose addresses the peer `own` may take over: it has no node, is unreachable,
+    /// and is not locked by another member. `reachable` contains the peers in the topology,
+    /// including `own`.
     pub(crate) fn reclaimable(
         &self,
         own: &str,
-        nodes: &Nodes,
+        nodes: &ClusterNodes,
         reachable: &BTreeSet<String>,
-    ) -> Option<Entry> {
+    ) -> Option<PeerListEntry> {
         let members: BTreeSet<&String> = self.members(nodes).map(|entry| &entry.peer).collect();
 
         // The ring of a minority may be outdated.
@@ -167,8 +179,8 @@ pub(crate) mod tests {
     use super::*;
     use crate::nodes::tests::nodes;
 
-    fn entry(peer: u8, node: u8) -> Entry {
-        Entry {
+    fn entry(peer: u8, node: u8) -> PeerListEntry {
+        PeerListEntry {
             peer: format!("p:{peer}"),
             node: format!("n{node}"),
         }

@@ -1,7 +1,8 @@
-//! The Secret in which the nodes share the password of the cluster (control.md 5.6). All nodes follow it, so a change reaches
-//! them at one moment, however long a rollout takes.
+//! The Secret in which the nodes share the password of the cluster (control.md 5.6). All nodes
+//! follow it, so a change reaches them at one moment, however long a rollout takes.
 //!
-//! The manifest creates it empty. Nodes may only fill it: whoever can create a Secret can get the token of another account.
+//! The manifest creates it empty. Nodes may only fill it: whoever can create a Secret can get the
+//! token of another account.
 
 use anyhow::Result;
 use futures_util::stream::{BoxStream, StreamExt as _};
@@ -9,26 +10,27 @@ use k8s_openapi::ByteString;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use weave_mesh::crypto::Password;
-use weave_policy::kubernetes::Change;
+use weave_policy::kubernetes::WatchChange;
 
-use crate::api::{Api, FORBIDDEN, status};
-use crate::watch::Resource;
+use crate::api::{FORBIDDEN, KubeApi, status};
+use crate::watch::WatchedResource;
 
 /// Name of the Secret.
 pub const SECRET: &str = "weave-net";
 
 /// Content of a Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shared {
+pub struct ClusterSecret {
     /// Value of the key `password`, which is never empty.
     pub password: Password,
-    /// Whether the key `encrypt` is `true`: the password was given, and also protects the traffic of pods.
+    /// Whether the key `encrypt` is `true`: the password was given, and also protects the traffic
+    /// of pods.
     pub encrypts: bool,
 }
 
 /// What a node finds in place of the Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub enum SecretState {
     /// The manifest does not let weave read it, like that of Weave Net.
     Forbidden,
     /// It was deleted.
@@ -36,12 +38,12 @@ pub enum Found {
     /// It has no password.
     Empty,
     /// It has this content.
-    Filled(Shared),
+    Filled(ClusterSecret),
 }
 
-impl Found {
+impl SecretState {
     fn read(object: &Value) -> Self {
-        Shared::read(object).map_or(Self::Empty, Self::Filled)
+        ClusterSecret::read(object).map_or(Self::Empty, Self::Filled)
     }
 }
 
@@ -50,7 +52,7 @@ fn data_value(object: &Value, key: &str) -> Option<Vec<u8>> {
     Some(ByteString::deserialize(&object["data"][key]).ok()?.0)
 }
 
-impl Shared {
+impl ClusterSecret {
     fn read(object: &Value) -> Option<Self> {
         Some(Self {
             password: Password::new(
@@ -60,7 +62,8 @@ impl Shared {
         })
     }
 
-    /// Sets weave's two keys in a Secret. kops and Kubespray keep Weave Net's password in the same Secret, under other keys.
+    /// Sets weave's two keys in a Secret. kops and Kubespray keep Weave Net's password in the same
+    /// Secret, under other keys.
     fn write(&self, object: &mut Value) {
         object["data"]["password"] = json!(ByteString(self.password.as_bytes().to_vec()));
         object["data"]["encrypt"] = json!(ByteString(self.encrypts.to_string().into_bytes()));
@@ -76,52 +79,55 @@ impl Shared {
     }
 }
 
-impl Api {
+impl KubeApi {
     fn secrets(&self) -> String {
         format!("/api/v1/namespaces/{}/secrets", self.0.default_namespace())
     }
 
-    /// Reads [`SECRET`], and changes it if it exists and `update` returns another content. Returns its state afterwards.
+    /// Reads [`SECRET`], and changes it if it exists and `update` returns another content. Returns
+    /// its state afterwards.
     ///
     /// # Errors
     /// If the API server does not answer, or another node was faster.
     pub async fn share(
         &self,
-        update: impl FnOnce(Option<&Shared>) -> Option<Shared>,
-    ) -> Result<Found> {
+        update: impl FnOnce(Option<&ClusterSecret>) -> Option<ClusterSecret>,
+    ) -> Result<SecretState> {
         let object = match self.get(&self.secrets(), SECRET).await {
-            Err(error) if status(&error) == Some(FORBIDDEN) => return Ok(Found::Forbidden),
+            Err(error) if status(&error) == Some(FORBIDDEN) => return Ok(SecretState::Forbidden),
             found => found?,
         };
         let Some(mut object) = object.filter(Value::is_object) else {
-            return Ok(Found::Missing);
+            return Ok(SecretState::Missing);
         };
 
-        let found = Shared::read(&object);
+        let found = ClusterSecret::read(&object);
         let Some(new) = update(found.as_ref()).filter(|new| found.as_ref() != Some(new)) else {
-            return Ok(Found::read(&object));
+            return Ok(SecretState::read(&object));
         };
 
         new.write(&mut object);
         self.put(&self.secrets(), &object).await?;
-        Ok(Found::Filled(new))
+        Ok(SecretState::Filled(new))
     }
 
     /// Returns the state of the Secret with this name, at first and after each change.
     #[must_use]
-    pub fn watch_secret(&self, name: &str) -> BoxStream<'static, Found> {
-        let changes = self.watch(Resource {
+    pub fn watch_secret(&self, name: &str) -> BoxStream<'static, SecretState> {
+        let changes = self.watch(WatchedResource {
             fields: format!("metadata.name={name}"),
             optional: true,
             may_be_forbidden: name == SECRET,
-            ..Resource::at(&self.secrets())
+            ..WatchedResource::at(&self.secrets())
         });
 
         changes
             .map(|change| match change {
-                Change::ReplaceAll(objects) => objects.first().map_or(Found::Missing, Found::read),
-                Change::Upsert(object) => Found::read(&object),
-                Change::Delete(_) => Found::Missing,
+                WatchChange::ReplaceAll(objects) => objects
+                    .first()
+                    .map_or(SecretState::Missing, SecretState::read),
+                WatchChange::Upsert(object) => SecretState::read(&object),
+                WatchChange::Delete(_) => SecretState::Missing,
             })
             .boxed()
     }
@@ -133,15 +139,15 @@ mod tests {
 
     #[test]
     fn the_keys_of_other_programs_stay() {
-        let shared = Shared::generate();
+        let shared = ClusterSecret::generate();
 
         let mut of_kops = json!({"data": {"network-password": "c2VjcmV0"}});
         shared.write(&mut of_kops);
         assert_eq!(of_kops["data"]["network-password"], "c2VjcmV0");
-        assert_eq!(Shared::read(&of_kops).as_ref(), Some(&shared));
+        assert_eq!(ClusterSecret::read(&of_kops).as_ref(), Some(&shared));
 
         let mut empty = json!({});
         shared.write(&mut empty);
-        assert_eq!(Shared::read(&empty), Some(shared));
+        assert_eq!(ClusterSecret::read(&empty), Some(shared));
     }
 }

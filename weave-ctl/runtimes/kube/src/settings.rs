@@ -1,4 +1,5 @@
-//! Environment variables of the DaemonSet's container, with the names and defaults of Weave Net (control.md 5.6).
+//! Environment variables of the DaemonSet's container, with the names and defaults of Weave Net
+//! (control.md 5.6).
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ const METRICS: &str = "0.0.0.0:6782,0.0.0.0:6781";
 
 /// Settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct KubeSettings {
     /// Name of this node (`HOSTNAME`).
     pub node: String,
     /// Whether network policies are enforced (`EXPECT_NPC`).
@@ -25,7 +26,8 @@ pub struct Settings {
     pub(crate) external_peers: Vec<IpNetwork>,
     /// Method of the first division of the address range (`IPALLOC_INIT`).
     pub(crate) init: Option<String>,
-    /// Whether the traffic of pods is encrypted even if the password was not given (`WEAVE_ENCRYPT`).
+    /// Whether the traffic of pods is encrypted even if the password was not given
+    /// (`WEAVE_ENCRYPT`).
     pub encrypts: Option<bool>,
     /// Name of the Secret from which `WEAVE_PASSWORD` comes (`WEAVE_PASSWORD_SECRET`).
     pub password_secret: Option<String>,
@@ -35,7 +37,7 @@ pub struct Settings {
     pub flags: Vec<String>,
 }
 
-impl Settings {
+impl KubeSettings {
     /// Reads the environment of this process.
     ///
     /// # Errors
@@ -98,7 +100,8 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
             .map(|value| !["0", "false"].contains(&value.trim()))
     }
 
-    /// Returns a switch of Weave Net, which only `0` turns off. A cluster that has `EXPECT_NPC=false` therefore enforces its policies.
+    /// Returns a switch of Weave Net, which only `0` turns off. A cluster that has
+    /// `EXPECT_NPC=false` therefore enforces its policies.
     fn is_on(&self, name: &str) -> bool {
         (self.0)(name).is_none_or(|value| value != "0")
     }
@@ -143,10 +146,12 @@ pub(crate) mod tests {
     use super::*;
 
     /// Returns the settings of the node `n1`.
-    pub(crate) fn settings(variables: &[(&str, &str)]) -> Settings {
+    pub(crate) fn settings(variables: &[(&str, &str)]) -> KubeSettings {
         let all = [variables, &[("HOSTNAME", "n1")]].concat();
-        Settings::from_lookup(|name| Some(all.iter().find(|(key, _)| *key == name)?.1.to_owned()))
-            .unwrap()
+        KubeSettings::from_lookup(|name| {
+            Some(all.iter().find(|(key, _)| *key == name)?.1.to_owned())
+        })
+        .unwrap()
     }
 
     #[test]
@@ -173,7 +178,7 @@ pub(crate) mod tests {
             (defaults.policies, defaults.data_dir, defaults.peers),
             (true, None, None)
         );
-        assert!(Settings::from_lookup(|_| None).is_err());
+        assert!(KubeSettings::from_lookup(|_| None).is_err());
         assert!(settings(&[("EXPECT_NPC", "false")]).policies);
     }
 }

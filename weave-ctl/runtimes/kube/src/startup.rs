@@ -1,5 +1,6 @@
-//! Decisions before the daemon of a node starts: its peers, whether its saved data are still valid, and whether it may
-//! create an IPAM ring. These decisions prevent a second ring in a cluster that is scaled to zero nodes and back.
+//! Decisions before the daemon of a node starts: its peers, whether its saved data are still valid,
+//! and whether it may create an IPAM ring. These decisions prevent a second ring in a cluster that
+//! is scaled to zero nodes and back.
 
 use std::time::Duration;
 
@@ -7,11 +8,11 @@ use anyhow::{Result, bail, ensure};
 use tokio::time::Instant;
 use weave_mesh::crypto::Password;
 
-use crate::api::{Api, NODES, cause};
-use crate::nodes::Nodes;
+use crate::api::{KubeApi, NODES, cause};
+use crate::nodes::ClusterNodes;
 use crate::peer_list::PeerList;
-use crate::secret::{Found, SECRET, Shared};
-use crate::settings::Settings;
+use crate::secret::{ClusterSecret, SECRET, SecretState};
+use crate::settings::KubeSettings;
 
 /// Time after which a node with running pods starts without the API server.
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,20 +30,21 @@ pub struct LocalState {
 
 /// Start mode of the daemon.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Start {
-    /// Whether the saved data must be removed first, because the cluster has reclaimed the addresses in them.
+pub struct KubeStartPlan {
+    /// Whether the saved data must be removed first, because the cluster has reclaimed the
+    /// addresses in them.
     pub discard: bool,
     /// Options of `weave launch`.
     pub flags: Vec<String>,
     /// Addresses of the first peers.
     pub peers: Vec<String>,
     /// Content of the cluster's Secret, if there is one and the API server has answered.
-    pub shared: Option<Shared>,
+    pub shared: Option<ClusterSecret>,
 }
 
 /// Origin of the password.
 #[derive(Debug, Clone)]
-pub enum Source {
+pub enum KubePasswordSource {
     /// Options of `weave launch`. The Secret is left alone.
     Options,
     /// `WEAVE_PASSWORD`, which replaces the password in the Secret.
@@ -50,18 +52,19 @@ pub enum Source {
     /// The Secret, which a new cluster fills.
     Secret {
         /// Content with which this node has last run.
-        saved: Option<Shared>,
+        saved: Option<ClusterSecret>,
     },
 }
 
-/// Asks the API server how to start. A node without pods waits until the server responds. `warn` receives each error.
+/// Asks the API server how to start. A node without pods waits until the server responds. `warn`
+/// receives each error.
 pub async fn prepare(
-    api: &Api,
-    settings: &Settings,
+    api: &KubeApi,
+    settings: &KubeSettings,
     local: LocalState,
-    password: &Source,
+    password: &KubePasswordSource,
     warn: impl Fn(&str),
-) -> Start {
+) -> KubeStartPlan {
     let until = Instant::now() + API_SERVER_TIMEOUT;
 
     loop {
@@ -72,7 +75,7 @@ pub async fn prepare(
 
         if local.has_pods && Instant::now() >= until {
             warn("Starting with the peers and addresses of the last run");
-            return Start {
+            return KubeStartPlan {
                 discard: false,
                 flags: vec![
                     init_flag(settings, "observer"),
@@ -88,14 +91,15 @@ pub async fn prepare(
 }
 
 async fn attempt(
-    api: &Api,
-    settings: &Settings,
+    api: &KubeApi,
+    settings: &KubeSettings,
     local: LocalState,
-    password: &Source,
-) -> Result<Start> {
-    // The peer list is read before the nodes, so a listed peer's node is missing only if it was really deleted.
+    password: &KubePasswordSource,
+) -> Result<KubeStartPlan> {
+    // The peer list is read before the nodes, so a listed peer's node is missing only if it was
+    // really deleted.
     let before = api.peer_list().await?;
-    let nodes = Nodes::new(&api.list(NODES, "").await?.0);
+    let nodes = ClusterNodes::new(&api.list(NODES, "").await?.0);
     let own = &settings.node;
     ensure!(
         nodes.contains(own),
@@ -110,31 +114,32 @@ async fn attempt(
         api.save(&list).await?;
     }
 
-    Ok(Start { shared, ..start })
+    Ok(KubeStartPlan { shared, ..start })
 }
 
 /// Fills the Secret if that is up to this node, and returns its content.
 async fn share_password(
-    api: &Api,
-    source: &Source,
+    api: &KubeApi,
+    source: &KubePasswordSource,
     list: &PeerList,
     local: LocalState,
-) -> Result<Option<Shared>> {
-    // A node fills the Secret before it joins the peer list. So if there are peers and the Secret is empty, the cluster has no password.
+) -> Result<Option<ClusterSecret>> {
+    // A node fills the Secret before it joins the peer list. So if there are peers and the Secret
+    // is empty, the cluster has no password.
     let is_new = list.is_new() && !local.has_data && !local.has_pods;
 
     let found = match source {
-        Source::Options => return Ok(None),
-        Source::Given(password) => {
-            let given = Shared {
+        KubePasswordSource::Options => return Ok(None),
+        KubePasswordSource::Given(password) => {
+            let given = ClusterSecret {
                 password: password.clone(),
                 encrypts: true,
             };
             api.share(|_| Some(given)).await?
         }
-        Source::Secret { saved } => {
+        KubePasswordSource::Secret { saved } => {
             api.share(|found| match found {
-                None if is_new => Some(Shared::generate()),
+                None if is_new => Some(ClusterSecret::generate()),
                 // The manifest was deleted and applied again.
                 None if list.is_new() => saved.clone(),
                 _ => None,
@@ -144,19 +149,26 @@ async fn share_password(
     };
 
     match found {
-        Found::Filled(shared) => Ok(Some(shared)),
-        Found::Empty => Ok(None),
-        Found::Forbidden if !is_new => Ok(None),
-        Found::Forbidden | Found::Missing if matches!(source, Source::Secret { saved: None }) => {
+        SecretState::Filled(shared) => Ok(Some(shared)),
+        SecretState::Empty => Ok(None),
+        SecretState::Forbidden if !is_new => Ok(None),
+        SecretState::Forbidden | SecretState::Missing
+            if matches!(source, KubePasswordSource::Secret { saved: None }) =>
+        {
             bail!(
                 "cannot read the Secret {SECRET}, without which the cluster would be open: apply weave's manifest or chart"
             )
         }
-        Found::Forbidden | Found::Missing => Ok(None),
+        SecretState::Forbidden | SecretState::Missing => Ok(None),
     }
 }
 
-fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalState) -> Start {
+fn decide(
+    list: &mut PeerList,
+    nodes: &ClusterNodes,
+    settings: &KubeSettings,
+    local: LocalState,
+) -> KubeStartPlan {
     let own = settings.node.as_str();
 
     // Running pods keep their addresses in any case; the allocator claims them back if necessary.
@@ -164,13 +176,13 @@ fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalS
     let is_new = !(local.has_pods || has_valid_data);
     let ring_exists = list.members(nodes).any(|entry| entry.node != own);
     if is_new {
-        // Earlier peers of this node are obsolete. If a new ring is to be created, so are all other peers: a deleted
-        // node that returns must discard its old ring.
+        // Earlier peers of this node are obsolete. If a new ring is to be created, so are all other
+        // peers: a deleted node that returns must discard its old ring.
         list.make_orphans(|node| node == own || !ring_exists);
     }
 
     let mode = if ring_exists { "observer" } else { "consensus" };
-    Start {
+    KubeStartPlan {
         discard: is_new && local.has_data,
         flags: vec![init_flag(settings, mode)],
         peers: settings
@@ -181,8 +193,9 @@ fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalS
     }
 }
 
-/// Returns the option for the initial division of the address range. The quorum of a vote follows the number of nodes.
-fn init_flag(settings: &Settings, default_mode: &str) -> String {
+/// Returns the option for the initial division of the address range. The quorum of a vote follows
+/// the number of nodes.
+fn init_flag(settings: &KubeSettings, default_mode: &str) -> String {
     format!(
         "--ipalloc-init={}",
         settings.init.as_deref().unwrap_or(default_mode)
@@ -196,7 +209,8 @@ mod tests {
     use crate::peer_list::tests::list;
     use crate::settings::tests::settings;
 
-    /// Returns whether `n1` discards its data, whether it may vote, and the nodes that remain listed.
+    /// Returns whether `n1` discards its data, whether it may vote, and the nodes that remain
+    /// listed.
     fn start(
         listed: &[u8],
         existing: &[u8],

@@ -1,10 +1,11 @@
-//! Endless stream of the changes to Kubernetes objects of one kind. After any error the stream continues where it
-//! stopped, or with a new list
+//! Endless stream of the changes to Kubernetes objects of one kind. After any error the stream
+//! continues where it stopped, or with a new list
 //! (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
 //!
-//! A watch is *unlisted* without a resource version, *positioned* with one, and *streaming* while a request is open.
-//! A broken connection keeps the position, and an error status of the server drops it. Only a complete list leads out
-//! of the unlisted state, so the consumer never applies changes across a gap.
+//! A watch is *unlisted* without a resource version, *positioned* with one, and *streaming* while a
+//! request is open. A broken connection keeps the position, and an error status of the server drops
+//! it. Only a complete list leads out of the unlisted state, so the consumer never applies changes
+//! across a gap.
 
 use std::time::Duration;
 
@@ -14,25 +15,28 @@ use kube::api::{WatchEvent, WatchParams};
 use kube::core::Request;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use weave_policy::kubernetes::Change;
+use weave_policy::kubernetes::WatchChange;
 
-use crate::api::{Api, FORBIDDEN, NOT_FOUND, cause, metadata, prune, status};
+use crate::api::{FORBIDDEN, KubeApi, NOT_FOUND, cause, metadata, prune, status};
 
 /// Time after which the server ends a watch, in seconds.
 const LIFETIME_S: u32 = 60;
-/// Silence after which the connection counts as dead, because the server would have ended the watch.
+/// Silence after which the connection counts as dead, because the server would have ended the
+/// watch.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(LIFETIME_S as u64 + 15);
 /// Minimum interval between two watch requests, and first delay after an error.
 const MIN_DELAY: Duration = Duration::from_millis(500);
-/// Longest delay after an error, and interval between checks whether an optional kind has been defined.
+/// Longest delay after an error, and interval between checks whether an optional kind has been
+/// defined.
 const MAX_DELAY: Duration = Duration::from_secs(8);
 /// HTTP status for a resource version that the server has forgotten.
 const GONE: u16 = 410;
 
 /// Objects to watch.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Resource {
-    /// Paths of the collection in different API versions; the first one that the server knows is used.
+pub(crate) struct WatchedResource {
+    /// Paths of the collection in different API versions; the first one that the server knows is
+    /// used.
     pub(crate) paths: Vec<String>,
     /// Field selector; empty for all objects.
     pub(crate) fields: String,
@@ -42,7 +46,7 @@ pub(crate) struct Resource {
     pub(crate) may_be_forbidden: bool,
 }
 
-impl Resource {
+impl WatchedResource {
     /// Selects all objects at a path.
     pub(crate) fn at(path: &str) -> Self {
         Self {
@@ -52,10 +56,10 @@ impl Resource {
     }
 }
 
-impl Api {
+impl KubeApi {
     /// Returns the changes to a resource. The stream never ends; errors are logged.
-    pub(crate) fn watch(&self, resource: Resource) -> BoxStream<'static, Change> {
-        let watch = Watch {
+    pub(crate) fn watch(&self, resource: WatchedResource) -> BoxStream<'static, WatchChange> {
+        let watch = ResourceWatch {
             api: self.clone(),
             resource,
             position: None,
@@ -71,9 +75,9 @@ impl Api {
     }
 }
 
-struct Watch {
-    api: Api,
-    resource: Resource,
+struct ResourceWatch {
+    api: KubeApi,
+    resource: WatchedResource,
     /// Path in use and last resource version seen; `None` if a list is needed.
     position: Option<(String, String)>,
     events: Option<BoxStream<'static, kube::Result<WatchEvent<Value>>>>,
@@ -81,14 +85,15 @@ struct Watch {
     has_listed: bool,
 }
 
-/// Moves the position of a watch to the resource version of an object, and returns the object without its unused fields.
+/// Moves the position of a watch to the resource version of an object, and returns the object
+/// without its unused fields.
 fn advance_to(object: Value, version: &mut String) -> Value {
     metadata(&object, "resourceVersion").clone_into(version);
     prune(object)
 }
 
-impl Watch {
-    async fn next(&mut self) -> Change {
+impl ResourceWatch {
+    async fn next(&mut self) -> WatchChange {
         let mut delay = MIN_DELAY;
 
         loop {
@@ -117,12 +122,12 @@ impl Watch {
         }
     }
 
-    async fn step(&mut self) -> Result<Option<Change>> {
+    async fn step(&mut self) -> Result<Option<WatchChange>> {
         let silent = "the API server does not respond";
         let Some((path, version)) = &mut self.position else {
             let objects = self.list().await?;
             self.has_listed = true;
-            return Ok(Some(Change::ReplaceAll(objects)));
+            return Ok(Some(WatchChange::ReplaceAll(objects)));
         };
 
         let events = match &mut self.events {
@@ -147,9 +152,11 @@ impl Watch {
 
         match event? {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                Ok(Some(Change::Upsert(advance_to(object, version))))
+                Ok(Some(WatchChange::Upsert(advance_to(object, version))))
             }
-            WatchEvent::Deleted(object) => Ok(Some(Change::Delete(advance_to(object, version)))),
+            WatchEvent::Deleted(object) => {
+                Ok(Some(WatchChange::Delete(advance_to(object, version))))
+            }
             WatchEvent::Bookmark(bookmark) => {
                 *version = bookmark.metadata.resource_version;
                 Ok(None)
@@ -181,8 +188,9 @@ impl Watch {
                 "the API server does not know this kind"
             );
 
-            // A starting API server briefly answers 404 for custom kinds. So that no objects are dropped by mistake, a kind
-            // counts as missing only at the second 404, except in the first list of a server that has started.
+            // A starting API server briefly answers 404 for custom kinds. So that no objects are
+            // dropped by mistake, a kind counts as missing only at the second 404, except in the
+            // first list of a server that has started.
             if is_confirmed {
                 return Ok(Vec::new());
             }

@@ -1,5 +1,5 @@
-//! Requests to the daemon, over its control socket. The plugin starts for each call of a runtime, so it writes its one
-//! request by hand instead of starting tokio and hyper.
+//! Requests to the daemon, over its control socket. The plugin starts for each call of a runtime,
+//! so it writes its one request by hand instead of starting tokio and hyper.
 
 use std::env;
 use std::io::{self, Read as _, Write as _};
@@ -11,7 +11,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Response from the daemon.
-pub(crate) struct Response {
+pub(crate) struct DaemonResponse {
     /// HTTP status.
     pub(crate) status: u16,
     pub(crate) body: String,
@@ -25,8 +25,9 @@ pub(crate) fn directory(variable: &str, default: &str) -> PathBuf {
 /// Sends a request and returns the response.
 ///
 /// # Errors
-/// If the daemon does not run, ends before its response is complete, or (`WouldBlock`) does not respond in time.
-pub(crate) fn request(body: &[u8]) -> io::Result<Response> {
+/// If the daemon does not run, ends before its response is complete, or (`WouldBlock`) does not
+/// respond in time.
+pub(crate) fn request(body: &[u8]) -> io::Result<DaemonResponse> {
     let mut stream =
         UnixStream::connect(directory("WEAVE_RUN_DIR", "/run/weave").join("control.sock"))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -43,7 +44,7 @@ pub(crate) fn request(body: &[u8]) -> io::Result<Response> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the response is incomplete"))
 }
 
-fn parse(response: &str) -> Option<Response> {
+fn parse(response: &str) -> Option<DaemonResponse> {
     let (head, body) = response.split_once("\r\n\r\n")?;
     let status = head.split(' ').nth(1)?.parse().ok()?;
     let length = head.lines().find_map(|line| {
@@ -52,7 +53,7 @@ fn parse(response: &str) -> Option<Response> {
             .then(|| value.trim().parse::<usize>().ok())?
     });
 
-    (body.len() == length.unwrap_or(0)).then(|| Response {
+    (body.len() == length.unwrap_or(0)).then(|| DaemonResponse {
         status,
         body: body.to_owned(),
     })

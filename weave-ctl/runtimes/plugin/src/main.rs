@@ -1,8 +1,9 @@
-//! Plugin that container runtimes call to attach containers: `weave-net` and `weave-ipam` for CNI (containerd, podman
-//! 4, Nomad), and a plugin of netavark (podman 5). Passes each call to the daemon and prints the response (control.md
-//! 5.2).
+//! Plugin that container runtimes call to attach containers: `weave-net` and `weave-ipam` for CNI
+//! (containerd, podman 4, Nomad), and a plugin of netavark (podman 5). Passes each call to the
+//! daemon and prints the response (control.md 5.2).
 //!
-//! Runs for every container that starts or ends, in whatever environment the runtime has, so it is static and small.
+//! Runs for every container that starts or ends, in whatever environment the runtime has, so it is
+//! static and small.
 
 mod daemon;
 mod pending;
@@ -13,7 +14,7 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
-use daemon::Response;
+use daemon::DaemonResponse;
 
 /// Response to VERSION, which needs no daemon.
 const VERSION: &str = r#"{"cniVersion":"1.1.0","supportedVersions":["0.1.0","0.2.0","0.3.0","0.3.1","0.4.0","1.0.0","1.1.0"]}"#;
@@ -32,16 +33,17 @@ const NOT_AVAILABLE: u32 = 50;
 const OTHER: u32 = 100;
 
 /// Call from a container runtime.
-struct Call {
+struct RuntimeCall {
     /// `ADD`, `DEL`, … of CNI, or `setup`, `teardown`, … of netavark.
     command: String,
     is_netavark: bool,
-    /// Request for the daemon: variables as `NAME=VALUE` with a NUL after each, one more NUL, then standard input.
+    /// Request for the daemon: variables as `NAME=VALUE` with a NUL after each, one more NUL, then
+    /// standard input.
     body: Vec<u8>,
 }
 
 fn main() -> ExitCode {
-    let (text, code) = match Call::read() {
+    let (text, code) = match RuntimeCall::read() {
         Ok(Some(call)) if call.command == "VERSION" => (format!("{VERSION}\n"), ExitCode::SUCCESS),
         Ok(Some(call)) => call.run(),
         Ok(None) => {
@@ -63,9 +65,9 @@ fn main() -> ExitCode {
     }
 }
 
-impl Call {
-    /// Reads the call from arguments, environment and standard input; `None` if the program was not started by a
-    /// runtime.
+impl RuntimeCall {
+    /// Reads the call from arguments, environment and standard input; `None` if the program was not
+    /// started by a runtime.
     fn read() -> io::Result<Option<Self>> {
         let args: Vec<_> = env::args_os().collect();
         let program = args.first().and_then(|path| Path::new(path).file_name());
@@ -115,9 +117,9 @@ impl Call {
         matches!(self.command.as_str(), "DEL" | "teardown")
     }
 
-    /// Asks the daemon. A daemon that is starting or stopping counts as absent, so that a DEL is saved for later:
-    /// podman never repeats a failed DEL.
-    fn request(&self) -> io::Result<Response> {
+    /// Asks the daemon. A daemon that is starting or stopping counts as absent, so that a DEL is
+    /// saved for later: podman never repeats a failed DEL.
+    fn request(&self) -> io::Result<DaemonResponse> {
         let response = daemon::request(&self.body)?;
         let is_postponed =
             self.is_detach() && response.body.contains(&format!("\"code\": {TRY_AGAIN}"));
@@ -138,7 +140,8 @@ impl Call {
         if self.is_detach() {
             return match pending::save(&self.body) {
                 Ok(()) => {
-                    // A daemon that has started meanwhile may have missed the file. Any call makes it look again.
+                    // A daemon that has started meanwhile may have missed the file. Any call makes
+                    // it look again.
                     if error.kind() != io::ErrorKind::WouldBlock {
                         let _ = self.request();
                     }
@@ -159,7 +162,7 @@ impl Call {
         self.fail(code, &unavailable)
     }
 
-    fn finish(&self, response: Response) -> (String, ExitCode) {
+    fn finish(&self, response: DaemonResponse) -> (String, ExitCode) {
         match response.status {
             200 | 204 => (response.body, ExitCode::SUCCESS),
             // An error in the runtime's format.

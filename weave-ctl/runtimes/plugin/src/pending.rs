@@ -1,4 +1,5 @@
-//! Requests to detach containers while the daemon does not run. The daemon executes them when it starts.
+//! Requests to detach containers while the daemon does not run. The daemon executes them when it
+//! starts.
 
 use std::fs::{self, DirBuilder, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

@@ -1,5 +1,5 @@
-//! Search for a command's executable in `$PATH`. Errors have the texts of Go's `exec.LookPath`, which users' scripts
-//! parse.
+//! Search for a command's executable in `$PATH`. Errors have the texts of Go's `exec.LookPath`,
+//! which users' scripts parse.
 
 use std::ffi::{CString, OsStr};
 use std::fmt::Write as _;
@@ -10,7 +10,8 @@ use std::path::Path;
 
 const NOT_FOUND: &str = "executable file not found in $PATH";
 
-/// Returns the path of a program: the name itself if it contains a slash, else the first match in `$PATH`.
+/// Returns the path of a program: the name itself if it contains a slash, else the first match in
+/// `$PATH`.
 pub(crate) fn find_program(name: &[u8]) -> Result<CString, String> {
     if name.contains(&b'/') {
         check(name).map_err(|error| match error {

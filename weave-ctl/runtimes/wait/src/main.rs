@@ -1,9 +1,10 @@
-//! First program of containers started through the Docker API proxy: waits until the container's interface is up, then
-//! executes the container's command (control.md 4.4).
+//! First program of containers started through the Docker API proxy: waits until the container's
+//! interface is up, then executes the container's command (control.md 4.4).
 //!
-//! Mounted at `/w`. It must run in empty images, as any user and on a read-only file system, so it is static and uses
-//! only the kernel. The file `way` in its directory selects what it waits for: the interface only (`nomcast`), nothing
-//! (`noop`), or the interface and its multicast route (no file).
+//! Mounted at `/w`. It must run in empty images, as any user and on a read-only file system, so it
+//! is static and uses only the kernel. The file `way` in its directory selects what it waits for:
+//! the interface only (`nomcast`), nothing (`noop`), or the interface and its multicast route (no
+//! file).
 
 #![no_main]
 
@@ -16,7 +17,7 @@ use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use network::Network;
+use network::NetworkSubscription;
 
 unsafe extern "C" {
     static environ: *const *const c_char;
@@ -24,7 +25,7 @@ unsafe extern "C" {
 
 /// Condition for the start of the command.
 #[derive(PartialEq, Eq)]
-enum Condition {
+enum WaitCondition {
     /// The interface is up and has a multicast route, which is the last step of attaching.
     InterfaceAndMulticast,
     /// The interface is up.
@@ -33,7 +34,8 @@ enum Condition {
     Nothing,
 }
 
-/// Entry point without Rust's runtime, which ignores `SIGPIPE` and opens files; the command would inherit both.
+/// Entry point without Rust's runtime, which ignores `SIGPIPE` and opens files; the command would
+/// inherit both.
 #[unsafe(no_mangle)]
 extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
     let given = usize::try_from(argc).unwrap_or(0);
@@ -60,8 +62,8 @@ extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
         Err(error) => return fail(&error),
     };
 
-    // SAFETY: `argc` is at least 2 and `argv` ends with a null pointer, so `argv.add(1)` is a valid list; both lists
-    // belong to the C library.
+    // SAFETY: `argc` is at least 2 and `argv` ends with a null pointer, so `argv.add(1)` is a valid
+    // list; both lists belong to the C library.
     unsafe {
         libc::execve(program.as_ptr(), argv.add(1), environ);
     }
@@ -70,29 +72,30 @@ extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
 }
 
 /// Reads the condition from the file `way` beside this program.
-fn condition(argv0: &[u8]) -> Condition {
+fn condition(argv0: &[u8]) -> WaitCondition {
     let directory = Path::new(OsStr::from_bytes(argv0)).parent();
     let mode = std::fs::read(directory.unwrap_or(Path::new("/w")).join("way"));
     match mode.as_deref().map(<[u8]>::trim_ascii) {
-        Ok(b"nomcast") => Condition::InterfaceOnly,
-        Ok(b"noop") => Condition::Nothing,
-        _ => Condition::InterfaceAndMulticast,
+        Ok(b"nomcast") => WaitCondition::InterfaceOnly,
+        Ok(b"noop") => WaitCondition::Nothing,
+        _ => WaitCondition::InterfaceAndMulticast,
     }
 }
 
-fn wait(condition: &Condition) -> Result<(), String> {
-    if *condition == Condition::Nothing {
+fn wait(condition: &WaitCondition) -> Result<(), String> {
+    if *condition == WaitCondition::Nothing {
         return Ok(());
     }
 
     signals::exit_on_signals();
 
     // Subscribes before the first check, so that no change is missed.
-    let network = Network::subscribe().map_err(|e| format!("cannot watch the network: {e}"))?;
+    let network =
+        NetworkSubscription::subscribe().map_err(|e| format!("cannot watch the network: {e}"))?;
 
     loop {
         let is_ready = network::is_up()
-            && (*condition == Condition::InterfaceOnly || network.has_multicast_route()?);
+            && (*condition == WaitCondition::InterfaceOnly || network.has_multicast_route()?);
         if is_ready {
             return Ok(());
         }

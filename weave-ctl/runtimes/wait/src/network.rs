@@ -14,9 +14,9 @@ const BUFFER: usize = 64 * 1024;
 const ALIGN: usize = 4;
 
 /// Subscription to changes of interfaces and routes.
-pub(crate) struct Network(OwnedFd);
+pub(crate) struct NetworkSubscription(OwnedFd);
 
-impl Network {
+impl NetworkSubscription {
     /// Subscribes to changes.
     pub(crate) fn subscribe() -> io::Result<Self> {
         let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_ROUTE;
@@ -45,8 +45,8 @@ impl Network {
 
 /// Returns true if the interface exists and is up.
 pub(crate) fn is_up() -> bool {
-    // SAFETY: `socket` and `ioctl` get valid arguments: `ifreq` is plain data, for which zeros are valid, and
-    // outlives the call.
+    // SAFETY: `socket` and `ioctl` get valid arguments: `ifreq` is plain data, for which zeros are
+    // valid, and outlives the call.
     unsafe {
         let socket = libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0);
         if socket < 0 {

@@ -1,14 +1,14 @@
-//! Signal handling while waiting. The kernel delivers to the first process of a container only signals that have a
-//! handler, so without one `docker stop` would wait for its full timeout.
+//! Signal handling while waiting. The kernel delivers to the first process of a container only
+//! signals that have a handler, so without one `docker stop` would wait for its full timeout.
 
 use std::ffi::c_int;
 
-/// Makes termination signals end the process with the usual exit status. `execve` resets the handlers for the
-/// command.
+/// Makes termination signals end the process with the usual exit status. `execve` resets the
+/// handlers for the command.
 pub(crate) fn exit_on_signals() {
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
-        // SAFETY: `sigaction` is plain data, for which zeros are valid; the handler calls only async-signal-safe
-        // functions.
+        // SAFETY: `sigaction` is plain data, for which zeros are valid; the handler calls only
+        // async-signal-safe functions.
         unsafe {
             let mut old: libc::sigaction = std::mem::zeroed();
             let is_known = libc::sigaction(signal, std::ptr::null(), &raw mut old) == 0;

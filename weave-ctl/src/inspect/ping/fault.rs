@@ -2,14 +2,14 @@
 
 use serde::Serialize;
 use weave_api_types::v1::policy::Side;
-use weave_inspect::services::Broken;
+use weave_inspect::services::BrokenService;
 
 use crate::Failure;
 
 /// Kind of a fault. Scripts rely on its name in kebab case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Cause {
+pub(super) enum PingFaultCause {
     UnknownName,
     AmbiguousName,
     NotTried,
@@ -31,7 +31,7 @@ pub(super) enum Cause {
     NoAnswer,
 }
 
-impl Cause {
+impl PingFaultCause {
     pub(super) fn of_denial(side: &Side) -> Self {
         if side.is_egress {
             Self::EgressDenied
@@ -43,14 +43,18 @@ impl Cause {
 
 /// First thing that fails.
 #[derive(Debug, Serialize)]
-pub(super) struct Fault {
-    pub(super) cause: Cause,
+pub(super) struct PingFault {
+    pub(super) cause: PingFaultCause,
     pub(super) what: String,
     pub(super) run: Vec<String>,
 }
 
-impl Fault {
-    pub(super) fn new(cause: Cause, what: String, run: impl IntoIterator<Item: ToString>) -> Self {
+impl PingFault {
+    pub(super) fn new(
+        cause: PingFaultCause,
+        what: String,
+        run: impl IntoIterator<Item: ToString>,
+    ) -> Self {
         let run = run.into_iter().map(|step| step.to_string()).collect();
         Self { cause, what, run }
     }
@@ -63,21 +67,21 @@ impl Fault {
         let advice = "change the policy or the label that blocks it; 'weave policy show CONTAINER' lists all rules";
 
         Self::new(
-            Cause::of_denial(side),
+            PingFaultCause::of_denial(side),
             side.summary(),
             near_miss.as_deref().into_iter().chain([advice]),
         )
     }
 }
 
-impl From<Failure> for Fault {
+impl From<Failure> for PingFault {
     fn from(failure: Failure) -> Self {
-        Self::new(Cause::NotTried, failure.text, None::<&str>)
+        Self::new(PingFaultCause::NotTried, failure.text, None::<&str>)
     }
 }
 
-impl From<Broken> for Fault {
-    fn from(broken: Broken) -> Self {
-        Self::new(Cause::BrokenService, broken.what, [broken.run])
+impl From<BrokenService> for PingFault {
+    fn from(broken: BrokenService) -> Self {
+        Self::new(PingFaultCause::BrokenService, broken.what, [broken.run])
     }
 }

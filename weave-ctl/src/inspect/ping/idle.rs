@@ -1,4 +1,5 @@
-//! Opens the paths that a test needs. In a large cluster, most pairs of hosts have none to describe.
+//! Opens the paths that a test needs. In a large cluster, most pairs of hosts have none to
+//! describe.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -8,9 +9,9 @@ use weave_inspect::messages::{
     ClusterView, Host, Outcome, PathKind, Probe, RunProbe, Test, Wanted,
 };
 
-use super::trace::Pair;
+use super::trace::PingPair;
 use crate::Failure;
-use crate::client::Client;
+use crate::client::DaemonClient;
 use crate::inspect::{TIMEOUT, call, query_cluster};
 
 /// Time that a pair gets to find a direct path.
@@ -26,7 +27,7 @@ fn path(view: &ClusterView, [from, to]: [&str; 2]) -> Option<PathKind> {
 }
 
 /// Asks a host to open its path to another. Returns `None` unless it does.
-async fn request(client: &Client, view: &ClusterView, [from, to]: [&str; 2]) -> Option<()> {
+async fn request(client: &DaemonClient, view: &ClusterView, [from, to]: [&str; 2]) -> Option<()> {
     let request = RunProbe {
         peer: host(view, from)?.peer.clone(),
         probe: Probe {
@@ -41,12 +42,12 @@ async fn request(client: &Client, view: &ClusterView, [from, to]: [&str; 2]) -> 
 
 /// Opens the idle paths between the hosts of `pairs`, and returns a view that has them.
 pub(super) async fn open_paths(
-    client: &Client,
+    client: &DaemonClient,
     view: ClusterView,
     wanted: Wanted,
-    pairs: &[Pair],
+    pairs: &[PingPair],
 ) -> Result<ClusterView, Failure> {
-    let host_pairs: BTreeSet<_> = pairs.iter().filter_map(Pair::hosts).collect();
+    let host_pairs: BTreeSet<_> = pairs.iter().filter_map(PingPair::hosts).collect();
     let mut opening = Vec::new();
     for hosts in host_pairs {
         if path(&view, hosts) == Some(PathKind::Idle)

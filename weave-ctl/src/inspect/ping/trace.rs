@@ -1,6 +1,8 @@
 //! Follows a connection from its name to its server, and stops at the first thing that fails.
 //!
-//! A `Trace` first turns the two names into `Pair`s of replicas. For each pair it then checks the route, network policy and the path between the hosts, and has the client's host send real packets. The steps that have worked and the first fault make up an `Attempt`.
+//! A `ConnectionTrace` first turns the two names into `PingPair`s of replicas. For each pair it
+//! then checks the route, network policy and the path between the hosts, and has the client's host
+//! send real packets. The steps that have worked and the first fault make up an `PingAttempt`.
 
 mod path;
 mod policy;
@@ -11,20 +13,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::Mutex;
-use weave_doctor::Code;
+use weave_doctor::FindingCode;
 use weave_inspect::messages::{
     ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, Probe, RunProbe,
     Silence, Test, Wanted,
 };
-use weave_inspect::resolve::Unresolved;
-use weave_inspect::services::Call;
+use weave_inspect::resolve::UnresolvedName;
+use weave_inspect::services::ServiceCall;
 use weave_policy::workload::{Port, has_ports};
 use weave_types::hostname::Hostname;
 
 use self::policy::question;
-use super::fault::{Cause, Fault};
-use crate::client::Client;
-use crate::inspect::meaning::{Meaning, group_by_meaning};
+use super::fault::{PingFault, PingFaultCause};
+use crate::client::DaemonClient;
+use crate::inspect::meaning::{ResolvedDestination, group_by_meaning};
 use crate::inspect::{TIMEOUT, call, latency, names, query_cluster};
 
 pub(super) const ECHO: Port = Port {
@@ -34,7 +36,7 @@ pub(super) const ECHO: Port = Port {
 pub(super) const UDP: u8 = 17;
 
 /// Connection to test.
-pub(super) struct Pair {
+pub(super) struct PingPair {
     client: Container,
     /// `None` for an address that no known container or host has.
     server: Option<Container>,
@@ -43,11 +45,12 @@ pub(super) struct Pair {
     /// Destination as the user has written it.
     text: String,
     port: Port,
-    /// Call to a Kubernetes Service of which the destination is a backend, and the port of the Service.
-    call: Option<(Arc<Call>, Port)>,
+    /// Call to a Kubernetes Service of which the destination is a backend, and the port of the
+    /// Service.
+    call: Option<(Arc<ServiceCall>, Port)>,
 }
 
-impl Pair {
+impl PingPair {
     /// Returns the names of the client's host and the server's.
     pub(super) fn hosts(&self) -> Option<[&str; 2]> {
         Some([&self.client.host, &self.server.as_ref()?.host])
@@ -85,11 +88,11 @@ impl Pair {
     }
 }
 
-/// Result of testing a [`Pair`].
-pub(super) struct Attempt {
+/// Result of testing a [`PingPair`].
+pub(super) struct PingAttempt {
     /// Topic and text of each step that worked.
     pub(super) steps: Vec<(&'static str, String)>,
-    pub(super) result: Result<String, Fault>,
+    pub(super) result: Result<String, PingFault>,
 }
 
 /// View of the cluster after packets were lost, with the start of its query. All traces share it.
@@ -97,7 +100,8 @@ pub(super) struct Attempt {
 pub(super) struct LaterView(Mutex<Option<(Instant, Arc<ClusterView>)>>);
 
 impl LaterView {
-    /// Runs `query` unless another has started since `lost_at`. An older one may know nothing of the loss.
+    /// Runs `query` unless another has started since `lost_at`. An older one may know nothing of
+    /// the loss.
     async fn since(
         &self,
         lost_at: Instant,
@@ -119,15 +123,19 @@ impl LaterView {
 
 /// Test of one connection, with the steps that have worked so far.
 #[derive(Clone)]
-pub(super) struct Trace<'a> {
-    client: &'a Client,
+pub(super) struct ConnectionTrace<'a> {
+    client: &'a DaemonClient,
     view: &'a ClusterView,
     later: &'a LaterView,
     steps: Vec<(&'static str, String)>,
 }
 
-impl<'a> Trace<'a> {
-    pub(super) fn new(client: &'a Client, view: &'a ClusterView, later: &'a LaterView) -> Self {
+impl<'a> ConnectionTrace<'a> {
+    pub(super) fn new(
+        client: &'a DaemonClient,
+        view: &'a ClusterView,
+        later: &'a LaterView,
+    ) -> Self {
         Self {
             client,
             view,
@@ -140,9 +148,15 @@ impl<'a> Trace<'a> {
         self.steps.push((topic, text));
     }
 
-    /// Returns the connections to test: from the first source to every destination, and from every other source to the
-    /// first destination. That covers each replica without a quadratic number of probes.
-    pub(super) async fn pairs(&self, from: &str, to: &str, port: Port) -> Result<Vec<Pair>, Fault> {
+    /// Returns the connections to test: from the first source to every destination, and from every
+    /// other source to the first destination. That covers each replica without a quadratic number
+    /// of probes.
+    pub(super) async fn pairs(
+        &self,
+        from: &str,
+        to: &str,
+        port: Port,
+    ) -> Result<Vec<PingPair>, PingFault> {
         let clients = self.find(from, None)?;
         let near = clients.first().map(|client| client.end.namespace.as_str());
         let to = self.view.follow_aliases(to, near.unwrap_or_default());
@@ -163,9 +177,9 @@ impl<'a> Trace<'a> {
     fn pairs_to(
         &self,
         clients: &[Container],
-        meaning: &Meaning,
+        meaning: &ResolvedDestination,
         port: Port,
-    ) -> Result<Vec<Pair>, Fault> {
+    ) -> Result<Vec<PingPair>, PingFault> {
         let near = clients.first().map(|client| client.end.namespace.as_str());
         let to = meaning.text.as_str();
         let found = match meaning.servers.as_slice() {
@@ -185,9 +199,9 @@ impl<'a> Trace<'a> {
         let mut pairs = Vec::new();
         for client in clients {
             for (targets, server) in servers.iter().cloned() {
-                pairs.push(Pair {
+                pairs.push(PingPair {
                     text: to.to_owned(),
-                    ..Pair::new(client, server.as_ref(), targets, port)
+                    ..PingPair::new(client, server.as_ref(), targets, port)
                 });
             }
             servers.truncate(1);
@@ -198,11 +212,11 @@ impl<'a> Trace<'a> {
 
     fn is_outside_name(&self, text: &str) -> bool {
         text.parse::<Hostname>().is_ok()
-            && matches!(self.view.resolve(text, None), Err(Unresolved::Unknown))
+            && matches!(self.view.resolve(text, None), Err(UnresolvedName::Unknown))
     }
 
     /// Has the client look up a name, which also lets its egress rules for that name take effect.
-    async fn resolve(&self, client: &Container, name: &str) -> Result<Vec<IpAddr>, Fault> {
+    async fn resolve(&self, client: &Container, name: &str) -> Result<Vec<IpAddr>, PingFault> {
         let (Some(host), Some(own)) = (self.host_of(client)?, client.addresses.first()) else {
             return Ok(Vec::new());
         };
@@ -214,8 +228,8 @@ impl<'a> Trace<'a> {
             Probed::Resolved(addresses) => Ok(addresses),
             Probed::Unreachable(why) => {
                 let what = format!("{} cannot look up {name}: {why}", client.end);
-                Err(Fault::new(
-                    Cause::UnknownName,
+                Err(PingFault::new(
+                    PingFaultCause::UnknownName,
                     what,
                     [
                         "check that server and 'weave flows --denied'; a container that is only on internal networks has no outside names",
@@ -227,8 +241,8 @@ impl<'a> Trace<'a> {
     }
 
     /// Tests the connection to an address that the client gets for a domain name.
-    async fn follow_name(&mut self, pair: Pair) -> Result<String, Fault> {
-        let Pair {
+    async fn follow_name(&mut self, pair: PingPair) -> Result<String, PingFault> {
+        let PingPair {
             client, text, port, ..
         } = &pair;
 
@@ -254,14 +268,14 @@ impl<'a> Trace<'a> {
             && let Ok(verdict) = self.check(question(*own, text, *port)).await
             && let Some(side) = verdict.sides.iter().find(|side| side.denied)
         {
-            return Err(Fault::of_denial(side));
+            return Err(PingFault::of_denial(side));
         }
 
         targets.truncate(1);
         if let Some(first) = targets.first() {
             let server = self.view.holder(*first).cloned();
             return self
-                .follow(&Pair {
+                .follow(&PingPair {
                     server,
                     targets,
                     ..pair
@@ -285,7 +299,7 @@ impl<'a> Trace<'a> {
         Err(fault)
     }
 
-    pub(super) async fn attempt(mut self, pair: Pair) -> Attempt {
+    pub(super) async fn attempt(mut self, pair: PingPair) -> PingAttempt {
         let result = match &pair.call {
             None if pair.server.is_none() && pair.targets.is_empty() => {
                 self.follow_name(pair).await
@@ -294,14 +308,14 @@ impl<'a> Trace<'a> {
             None => self.follow(&pair).await,
         };
 
-        Attempt {
+        PingAttempt {
             steps: self.steps,
             result,
         }
     }
 
-    async fn follow(&mut self, pair: &Pair) -> Result<String, Fault> {
-        let Pair {
+    async fn follow(&mut self, pair: &PingPair) -> Result<String, PingFault> {
+        let PingPair {
             client,
             server,
             targets,
@@ -345,10 +359,11 @@ impl<'a> Trace<'a> {
             if client.end.kind != Kind::Host {
                 run.insert(0, names::USE_HOST_ADDRESS.to_owned());
             }
-            return Err(Fault::new(Cause::NotTried, what, run));
+            return Err(PingFault::new(PingFaultCause::NotTried, what, run));
         }
 
-        // The kernel of a host forwards without its daemon, so only lost packets show that it is down.
+        // The kernel of a host forwards without its daemon, so only lost packets show that it is
+        // down.
         let last = server.map(|server| self.host_of(server)).transpose();
         let (last, down) =
             last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
@@ -368,14 +383,16 @@ impl<'a> Trace<'a> {
             .await
     }
 
-    /// Sends packets from the client's host `first` to the server, and interprets the answer. `last` is the server's host, and `down` the fault to report if that host is silent and the packets are lost.
+    /// Sends packets from the client's host `first` to the server, and interprets the answer.
+    /// `last` is the server's host, and `down` the fault to report if that host is silent and the
+    /// packets are lost.
     async fn exchange(
         &mut self,
-        pair: &Pair,
+        pair: &PingPair,
         (first, last): (&Host, Option<&Host>),
         [source, target]: [IpAddr; 2],
-        down: Option<Fault>,
-    ) -> Result<String, Fault> {
+        down: Option<PingFault>,
+    ) -> Result<String, PingFault> {
         let port = pair.port;
         let server = pair.server.as_ref();
         let name = server.map_or_else(|| target.to_string(), |server| server.end.to_string());
@@ -416,7 +433,7 @@ impl<'a> Trace<'a> {
             Probed::Refused if listens == Some(true) => {
                 let what = format!("{name} listens on {port}, but refuses the connection");
                 let run = "check the firewall inside that container, and whether the server listens for this version of IP";
-                return Err(Fault::new(Cause::Refused, what, [run]));
+                return Err(PingFault::new(PingFaultCause::Refused, what, [run]));
             }
             Probed::Refused => return Err(nothing_listens(&name, port, listeners)),
             Probed::Silence { .. } if port.protocol == UDP && listens == Some(false) => {
@@ -459,7 +476,7 @@ impl<'a> Trace<'a> {
         host: &Host,
         source: IpAddr,
         target: IpAddr,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, PingFault> {
         match self.probe(host, source, Test::SendLarge(target)).await? {
             Probed::Answered { bytes, .. } => Ok(format!("packets of {bytes} bytes arrive")),
             Probed::Silence { bytes }
@@ -472,41 +489,41 @@ impl<'a> Trace<'a> {
                     "small packets arrive, but those of {bytes} bytes are lost: the path MTU between the hosts is lower than weave has measured"
                 );
                 let run = "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'";
-                Err(Fault::new(Cause::MtuLimitedPath, what, [run]))
+                Err(PingFault::new(PingFaultCause::MtuLimitedPath, what, [run]))
             }
             _ => Ok("not tried, because it does not answer ICMP".to_owned()),
         }
     }
 
-    async fn echo(&self, host: &Host, source: IpAddr, to: IpAddr) -> Result<Probed, Fault> {
+    async fn echo(&self, host: &Host, source: IpAddr, to: IpAddr) -> Result<Probed, PingFault> {
         self.probe(host, source, Test::Send { to, port: ECHO })
             .await
     }
 
     /// Resolves a name, preferably in `namespace`.
-    fn find(&self, text: &str, namespace: Option<&str>) -> Result<Vec<Container>, Fault> {
+    fn find(&self, text: &str, namespace: Option<&str>) -> Result<Vec<Container>, PingFault> {
         match self.view.resolve(text, namespace) {
             Ok(found) => Ok(found),
-            Err(Unresolved::Ambiguous(names)) => {
+            Err(UnresolvedName::Ambiguous(names)) => {
                 let what = format!("several containers or hosts are called {text}");
-                Err(Fault::new(
-                    Cause::AmbiguousName,
+                Err(PingFault::new(
+                    PingFaultCause::AmbiguousName,
                     what,
                     [format!("write {}", names.join(" or "))],
                 ))
             }
-            Err(Unresolved::Unknown) => {
+            Err(UnresolvedName::Unknown) => {
                 let what = format!("no container or host is called {text}");
                 let mut fault = match self.refusal() {
-                    Some(refusal) => Fault {
+                    Some(refusal) => PingFault {
                         what: format!(
                             "{what}, but a host is missing from the cluster: {}",
                             refusal.what
                         ),
                         ..refusal
                     },
-                    None => Fault::new(
-                        Cause::UnknownName,
+                    None => PingFault::new(
+                        PingFaultCause::UnknownName,
                         what,
                         ["see 'weave ls' and 'weave hosts'"],
                     ),
@@ -524,23 +541,23 @@ impl<'a> Trace<'a> {
     }
 
     /// Returns the finding of any host that another has a different password.
-    fn refusal(&self) -> Option<Fault> {
+    fn refusal(&self) -> Option<PingFault> {
         let finding = self
             .view
             .hosts
             .iter()
             .flat_map(|host| &host.findings)
-            .find(|finding| finding.code() == Some(Code::PasswordDiffers))?;
+            .find(|finding| finding.code() == Some(FindingCode::PasswordDiffers))?;
 
-        Some(Fault::new(
-            Cause::WrongPassword,
+        Some(PingFault::new(
+            PingFaultCause::WrongPassword,
             finding.what.clone(),
             &finding.run,
         ))
     }
 
     /// Returns the host of a container; `None` if that runs Weave Net.
-    fn host_of(&self, container: &Container) -> Result<Option<&'a Host>, Fault> {
+    fn host_of(&self, container: &Container) -> Result<Option<&'a Host>, PingFault> {
         let answering = self
             .view
             .hosts
@@ -561,24 +578,24 @@ impl<'a> Trace<'a> {
                 );
                 Err(match self.refusal() {
                     Some(other) if host.why != Silence::NoAnswer => {
-                        Fault::new(other.cause, format!("{what}; {}", other.what), other.run)
+                        PingFault::new(other.cause, format!("{what}; {}", other.what), other.run)
                     }
-                    _ => Fault::new(Cause::HostDown, what, [run]),
+                    _ => PingFault::new(PingFaultCause::HostDown, what, [run]),
                 })
             }
             (host, _) => Ok(host),
         }
     }
 
-    async fn probe(&self, host: &Host, address: IpAddr, test: Test) -> Result<Probed, Fault> {
+    async fn probe(&self, host: &Host, address: IpAddr, test: Test) -> Result<Probed, PingFault> {
         let request = RunProbe {
             peer: host.peer.clone(),
             probe: Probe { address, test },
         };
 
         match call(self.client, &request, TIMEOUT).await? {
-            Probed::Failed(why) => Err(Fault::new(
-                Cause::NotTried,
+            Probed::Failed(why) => Err(PingFault::new(
+                PingFaultCause::NotTried,
                 format!("{} has sent no packet: {why}", host.name),
                 [format!("run this command on {}", host.name)],
             )),
@@ -587,7 +604,7 @@ impl<'a> Trace<'a> {
     }
 
     /// Explains lost packets by what the two hosts know now that they have seen them.
-    async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> Fault {
+    async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> PingFault {
         let query = async {
             query_cluster(self.client, Wanted::default())
                 .await
@@ -601,7 +618,7 @@ impl<'a> Trace<'a> {
             .collect();
 
         if let [first, other] = hosts[..] {
-            let mut trace = Trace::new(self.client, &again, self.later);
+            let mut trace = ConnectionTrace::new(self.client, &again, self.later);
             if let Err(fault) = trace.hops_both_ways(first, &other.peer, Some(other)) {
                 return fault;
             }
@@ -611,21 +628,21 @@ impl<'a> Trace<'a> {
             if let Some(finding) = host
                 .findings
                 .iter()
-                .find(|finding| finding.code() == Some(Code::SourceRefused))
+                .find(|finding| finding.code() == Some(FindingCode::SourceRefused))
             {
                 let what = format!("{what}; on {}, {}", host.name, finding.what);
-                return Fault::new(Cause::ForgedSource, what, &finding.run);
+                return PingFault::new(PingFaultCause::ForgedSource, what, &finding.run);
             }
         }
 
         let run = "check that the target exists and has no firewall of its own, then run 'weave doctor --all'";
-        Fault::new(Cause::NoAnswer, what, [run])
+        PingFault::new(PingFaultCause::NoAnswer, what, [run])
     }
 }
 
-/// Probes cannot detect a paused container, because its kernel still accepts connections. The address of a disconnected one
-/// may answer for another container.
-fn ensure_usable(container: &Container) -> Result<(), Fault> {
+/// Probes cannot detect a paused container, because its kernel still accepts connections. The
+/// address of a disconnected one may answer for another container.
+fn ensure_usable(container: &Container) -> Result<(), PingFault> {
     let Container {
         end, host, state, ..
     } = container;
@@ -633,14 +650,18 @@ fn ensure_usable(container: &Container) -> Result<(), Fault> {
     match state {
         ContainerState::Paused => {
             let run = format!("run 'docker unpause {}' on {host}", end.name);
-            Err(Fault::new(Cause::Paused, format!("{end} is paused"), [run]))
+            Err(PingFault::new(
+                PingFaultCause::Paused,
+                format!("{end} is paused"),
+                [run],
+            ))
         }
         ContainerState::Disconnected => {
             let what = format!(
                 "{end} is disconnected, as the ephemeral host {host} has no lease for its address"
             );
-            Err(Fault::new(
-                Cause::Disconnected,
+            Err(PingFault::new(
+                PingFaultCause::Disconnected,
                 what,
                 [format!("run 'weave doctor' on {host}")],
             ))
@@ -649,7 +670,7 @@ fn ensure_usable(container: &Container) -> Result<(), Fault> {
     }
 }
 
-fn ensure_shared_network(client: &Container, server: &Container) -> Result<(), Fault> {
+fn ensure_shared_network(client: &Container, server: &Container) -> Result<(), PingFault> {
     if !client.is_apart_from(server) {
         return Ok(());
     }
@@ -657,7 +678,7 @@ fn ensure_shared_network(client: &Container, server: &Container) -> Result<(), F
     let [from, to] = [client, server].map(describe_networks);
     let what = format!("they share no network: {from}; {to}");
     let run = "connect both to one network: 'docker network connect NETWORK CONTAINER', or 'weave attach --network NETWORK CONTAINER'";
-    Err(Fault::new(Cause::OtherNetwork, what, [run]))
+    Err(PingFault::new(PingFaultCause::OtherNetwork, what, [run]))
 }
 
 fn describe_networks(container: &Container) -> String {
@@ -683,7 +704,7 @@ fn describe(container: &Container) -> String {
     format!("{} on {}, {address}", container.end, container.host)
 }
 
-fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -> Fault {
+fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -> PingFault {
     let mut all = listeners.unwrap_or_default();
     let other = all
         .iter()
@@ -708,7 +729,7 @@ fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -
     };
 
     let what = format!("{name} is reached, but nothing listens on {port}");
-    Fault::new(Cause::NothingListens, what, [run])
+    PingFault::new(PingFaultCause::NothingListens, what, [run])
 }
 
 #[cfg(test)]
@@ -720,7 +741,9 @@ mod tests {
         let mut container = Container::default();
         assert!(ensure_usable(&container).is_ok());
         container.state = ContainerState::Paused;
-        assert!(ensure_usable(&container).is_err_and(|fault| fault.cause == Cause::Paused));
+        assert!(
+            ensure_usable(&container).is_err_and(|fault| fault.cause == PingFaultCause::Paused)
+        );
     }
 
     #[tokio::test]

@@ -1,7 +1,9 @@
-//! `cargo xtask bench cluster`: the costs of many real daemons on this machine, each with one container.
+//! `cargo xtask bench cluster`: the costs of many real daemons on this machine, each with one
+//! container.
 //!
-//! For each size, with and without host keys, it launches a cluster and prints one row of a table: the time to launch, the idle
-//! load, the first pings that were lost, and the time of commands that ask all hosts.
+//! For each size, with and without host keys, it launches a cluster and prints one row of a table:
+//! the time to launch, the idle load, the first pings that were lost, and the time of commands that
+//! ask all hosts.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -39,8 +41,8 @@ pub struct Arguments {
     /// Measure clusters with host keys, without, or both
     #[arg(long, default_value = "with,without", value_delimiter = ',')]
     keys: Vec<Keys>,
-    /// Seconds in which new paths come to rest before the idle cluster is measured. A partial mesh needs 200 to release
-    /// the paths that it had as a full one
+    /// Seconds in which new paths come to rest before the idle cluster is measured. A partial mesh
+    /// needs 200 to release the paths that it had as a full one
     #[arg(long, default_value_t = 20)]
     warm_up: u64,
     /// Seconds for which the idle cluster is measured
@@ -63,7 +65,7 @@ enum Keys {
 }
 
 /// Costs of a cluster without traffic.
-struct Idle {
+struct IdleCosts {
     /// CPU time of all daemons, their standby processes and their children, in percent of a core.
     cpu: f64,
     /// Bytes that each host sends in a second, with Ethernet headers.
@@ -126,9 +128,10 @@ fn measure(arguments: &Arguments, keys: Keys, hosts: u8) -> Result<String> {
     let logs = lab.hosts().iter().map(Host::log);
     let fallbacks: usize = logs.map(|log| log.matches(FALLBACK).count()).sum();
 
-    // The measurement needs periods of fixed length. The pings follow it, as their paths would not be idle.
+    // The measurement needs periods of fixed length. The pings follow it, as their paths would not
+    // be idle.
     std::thread::sleep(Duration::from_secs(arguments.warm_up));
-    let Idle { cpu, sent, memory } = idle(&lab, Duration::from_secs(arguments.rest))?;
+    let IdleCosts { cpu, sent, memory } = idle(&lab, Duration::from_secs(arguments.rest))?;
     let mean = sent.iter().sum::<f64>() / f64::from(hosts);
     let most = sent.into_iter().fold(0.0, f64::max);
 
@@ -161,7 +164,8 @@ fn plan(arguments: &Arguments, hosts: u8) -> Result<Plan> {
     Ok(plan.binary(path.with_context(|| binary.display().to_string())?))
 }
 
-/// Starts one host after the other, each with the first as its peer, and attaches a container to each.
+/// Starts one host after the other, each with the first as its peer, and attaches a container to
+/// each.
 fn launch(lab: &Lab, keys: Keys) -> Result<Vec<(Container, Ipv4Addr)>> {
     let start = Instant::now();
     let creator = lab.host(1)?;
@@ -210,7 +214,7 @@ fn start_with_keys(host: &Host, command: &[&str]) -> Result<()> {
     host.weave(&[command, &options].concat())?.ok().map(drop)
 }
 
-fn idle(lab: &Lab, time: Duration) -> Result<Idle> {
+fn idle(lab: &Lab, time: Duration) -> Result<IdleCosts> {
     let hosts = lab.hosts().len();
     let daemons = daemons(lab);
     ensure!(
@@ -238,7 +242,7 @@ fn idle(lab: &Lab, time: Duration) -> Result<Idle> {
     let seconds = start.elapsed().as_secs_f64();
 
     let memory = daemons.iter().map(|pid| Ok(sample(*pid)?.memory));
-    Ok(Idle {
+    Ok(IdleCosts {
         cpu: cpu / seconds * 100.0,
         sent: sent.map(|(now, before)| (now - before) / seconds).collect(),
         memory: memory.sum::<Result<f64>>()? / hosts as f64,
@@ -262,7 +266,8 @@ fn received_bytes(line: &str) -> Option<f64> {
     counters.split_whitespace().next()?.parse().ok()
 }
 
-/// Runs a command that asks all hosts on the last one. Returns its time, with the number of hosts that did not answer.
+/// Runs a command that asks all hosts on the last one. Returns its time, with the number of hosts
+/// that did not answer.
 fn query(lab: &Lab, command: &[&str]) -> Result<String> {
     let host = lab.host(lab.hosts().len())?;
     let start = Instant::now();
@@ -285,7 +290,8 @@ fn query(lab: &Lab, command: &[&str]) -> Result<String> {
     })
 }
 
-/// Runs `work`, and returns its result with the highest load average that the machine had meanwhile.
+/// Runs `work`, and returns its result with the highest load average that the machine had
+/// meanwhile.
 fn with_highest_load<T>(work: impl FnOnce() -> T) -> (T, f64) {
     let (working, ended) = channel::<()>();
 
@@ -312,8 +318,8 @@ fn load_average() -> Option<f64> {
     text.split(' ').next()?.parse().ok()
 }
 
-/// Sends one ping each between random pairs that have not talked yet: twice as many pairs as hosts, if there are so
-/// many. Returns the numbers of answers and of pings.
+/// Sends one ping each between random pairs that have not talked yet: twice as many pairs as hosts,
+/// if there are so many. Returns the numbers of answers and of pings.
 fn first_pings(containers: &[(Container, Ipv4Addr)]) -> Result<(usize, usize)> {
     let mut pairs: Vec<_> = (0..containers.len())
         .flat_map(|a| (0..a).map(move |b| (a, b)))

@@ -1,7 +1,9 @@
-//! `cargo xtask bench cni`: times of ADD and DEL, pods a second through containerd, and a check for leaks.
+//! `cargo xtask bench cni`: times of ADD and DEL, pods a second through containerd, and a check for
+//! leaks.
 //!
-//! The plugins `bridge` and `host-local` of the CNI project serve as reference, with IPv4 only: with IPv6, `bridge`
-//! waits for duplicate address detection. Both are measured alternately, each on its own host.
+//! The plugins `bridge` and `host-local` of the CNI project serve as reference, with IPv4 only:
+//! with IPv6, `bridge` waits for duplicate address detection. Both are measured alternately, each
+//! on its own host.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -41,13 +43,13 @@ pub struct Arguments {
 }
 
 /// Plugin with its host.
-struct Candidate<'a> {
+struct CandidatePlugin<'a> {
     name: &'static str,
     runtime: Runtime<'a>,
     config: Value,
 }
 
-impl<'a> Candidate<'a> {
+impl<'a> CandidatePlugin<'a> {
     fn new(name: &'static str, host: &'a Host, config: Value) -> Result<Self> {
         let runtime = Runtime::new(host)?;
         runtime.add_reference_plugins()?;
@@ -69,13 +71,14 @@ impl<'a> Candidate<'a> {
 
 /// Times of one kind of call.
 #[derive(Default)]
-struct Times {
+struct CallTimes {
     calls: Vec<Duration>,
     total: Duration,
 }
 
-impl Times {
-    /// Calls `work` for all items, `group` of them at once. Each time counts from the start of the group's first call.
+impl CallTimes {
+    /// Calls `work` for all items, `group` of them at once. Each time counts from the start of the
+    /// group's first call.
     fn measure<T: Sync, R: Send>(
         &mut self,
         items: &[T],
@@ -137,8 +140,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "ipam": {"type": "host-local", "subnet": "10.88.0.0/16", "dataDir": lab.host(2)?.data_dir()},
     });
     let candidates = [
-        Candidate::new("weave-net", lab.host(1)?, config("1.0.0"))?,
-        Candidate::new("bridge + host-local", lab.host(2)?, reference)?,
+        CandidatePlugin::new("weave-net", lab.host(1)?, config("1.0.0"))?,
+        CandidatePlugin::new("bridge + host-local", lab.host(2)?, reference)?,
     ];
 
     heading("Calls: p50 / p99, and rate. VERSION shows the cost of starting the plugin");
@@ -157,7 +160,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     lab.remove()
 }
 
-fn print_rows<const N: usize>(names: [&str; N], group: usize, [ours, theirs]: [[Times; N]; 2]) {
+fn print_rows<const N: usize>(names: [&str; N], group: usize, [ours, theirs]: [[CallTimes; N]; 2]) {
     for ((name, mut ours), mut theirs) in names.iter().zip(ours).zip(theirs) {
         println!(
             "| {name}, {group} at once | {} | {} |",
@@ -168,13 +171,13 @@ fn print_rows<const N: usize>(names: [&str; N], group: usize, [ours, theirs]: [[
 }
 
 /// Measures direct calls of the plugins, `group` at once.
-fn calls(candidates: &[Candidate<'_>; 2], rounds: usize, group: usize) -> Result<()> {
+fn calls(candidates: &[CandidatePlugin<'_>; 2], rounds: usize, group: usize) -> Result<()> {
     let commands = ["VERSION", "ADD", "DEL"];
-    let mut times: [[Times; 3]; 2] = Default::default();
+    let mut times: [[CallTimes; 3]; 2] = Default::default();
 
     for _ in 0..rounds {
         for (
-            Candidate {
+            CandidatePlugin {
                 runtime, config, ..
             },
             times,
@@ -195,11 +198,11 @@ fn calls(candidates: &[Candidate<'_>; 2], rounds: usize, group: usize) -> Result
 }
 
 /// Measures the start and removal of pods by containerd.
-fn pods(candidates: &[Candidate<'_>; 2], count: usize) -> Result<()> {
+fn pods(candidates: &[CandidatePlugin<'_>; 2], count: usize) -> Result<()> {
     let names: Vec<String> = (0..count).map(|n| format!("pod{n}")).collect();
-    let mut times: [[Times; 2]; 2] = Default::default();
+    let mut times: [[CallTimes; 2]; 2] = Default::default();
 
-    for (Candidate { runtime, .. }, [starts, removals]) in candidates.iter().zip(&mut times) {
+    for (CandidatePlugin { runtime, .. }, [starts, removals]) in candidates.iter().zip(&mut times) {
         let containerd = Containerd::start(runtime.host(), runtime.bin(), &runtime.conf())?;
         containerd.run_pod("warm-up", &[])?;
         let ids = starts.measure(&names, CRI_CONCURRENCY, |name| {

@@ -1,19 +1,20 @@
-//! `cargo xtask bench compare`: measures given builds of weave in the same rounds. Figures of different runs vary too
-//! much to show a change of a few percent.
+//! `cargo xtask bench compare`: measures given builds of weave in the same rounds. Figures of
+//! different runs vary too much to show a change of a few percent.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use weave_tests::lab::{Lab, Options, Plan};
 
-use super::measure::Times;
+use super::measure::MeasurementTimes;
 use super::report::table;
 use super::{PASSWORD, machine, measure_in_turns, paths};
 use crate::shell::rerun_as_root;
 
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Measure the unencrypted fast path of each `weave-ctl`; development builds have the same BPF programs as releases
+    /// Measure the unencrypted fast path of each `weave-ctl`; development builds have the same BPF
+    /// programs as releases
     #[arg(long, value_name = "PATH", num_args = 1.., required_unless_present = "sleeve")]
     fastdp: Vec<PathBuf>,
     /// Measure encrypted sleeve of each `weave-ctl`, which should be a release
@@ -54,7 +55,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         }
     }
 
-    let series = measure_in_turns(&paths, arguments.rounds.max(1), Times::PUBLISHED)?;
+    let series = measure_in_turns(&paths, arguments.rounds.max(1), MeasurementTimes::PUBLISHED)?;
     println!("\n{}\n\n{}", machine()?, table(&series));
 
     drop(paths);

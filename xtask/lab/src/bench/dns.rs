@@ -1,7 +1,9 @@
-//! `cargo xtask bench dns`: queries per second and latencies of WeaveDNS and dnsmasq, measured alternately.
+//! `cargo xtask bench dns`: queries per second and latencies of WeaveDNS and dnsmasq, measured
+//! alternately.
 //!
-//! Runs on a host of a lab, without Docker: WeaveDNS listens on 127.0.0.1, dnsmasq with the same names on 127.0.0.2,
-//! and another dnsmasq on 127.0.0.3 is the upstream server of both. dnsperf runs on the last core.
+//! Runs on a host of a lab, without Docker: WeaveDNS listens on 127.0.0.1, dnsmasq with the same
+//! names on 127.0.0.2, and another dnsmasq on 127.0.0.3 is the upstream server of both. dnsperf
+//! runs on the last core.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -15,7 +17,7 @@ use serde::Serialize;
 use serde_json::json;
 use weave_tests::lab::{Host, Plan, netns};
 use weave_tests::load::{self, CONTROL, Request};
-use weave_tests::process::{self, Background, wait_for};
+use weave_tests::process::{self, BackgroundProcess, wait_for};
 use weave_tests::soak::sample;
 
 use super::control::disk::percentile;
@@ -50,7 +52,7 @@ pub struct Arguments {
 }
 
 /// Kind of query, with its label and names.
-struct Kind {
+struct BenchQueryKind {
     what: &'static str,
     name: fn(u32) -> String,
     count: u32,
@@ -60,7 +62,7 @@ struct Kind {
 
 /// Results of one run.
 #[derive(Debug, Clone, Copy, Serialize)]
-struct Sample {
+struct DnsperfSample {
     /// Maximum number of queries per second.
     rate: f64,
     /// Share of lost queries at the maximum rate, in percent.
@@ -70,7 +72,7 @@ struct Sample {
     p99: f64,
 }
 
-impl Sample {
+impl DnsperfSample {
     const METRICS: [fn(&Self) -> f64; 4] = [|s| s.rate, |s| s.lost, |s| s.p50, |s| s.p99];
 }
 
@@ -157,9 +159,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn kinds(names: u32) -> [Kind; 4] {
-    fn kind(what: &'static str, name: fn(u32) -> String, count: u32, upstream_ttl: u32) -> Kind {
-        Kind {
+fn kinds(names: u32) -> [BenchQueryKind; 4] {
+    fn kind(
+        what: &'static str,
+        name: fn(u32) -> String,
+        count: u32,
+        upstream_ttl: u32,
+    ) -> BenchQueryKind {
+        BenchQueryKind {
             what,
             name,
             count,
@@ -203,7 +210,7 @@ fn path(path: &Path) -> Result<String> {
 }
 
 /// Starts dnsmasq on an address, and waits until it listens.
-pub(super) fn dnsmasq(host: &Host, listen: &str, extra_args: &[&str]) -> Result<Background> {
+pub(super) fn dnsmasq(host: &Host, listen: &str, extra_args: &[&str]) -> Result<BackgroundProcess> {
     let listen = format!("--listen-address={listen}");
     let common_args = [
         "dnsmasq",
@@ -228,13 +235,13 @@ pub(super) fn dnsmasq(host: &Host, listen: &str, extra_args: &[&str]) -> Result<
 }
 
 /// Starts the upstream server, which resolves every name below `example`.
-fn upstream(host: &Host, ttl: u32) -> Result<Background> {
+fn upstream(host: &Host, ttl: u32) -> Result<BackgroundProcess> {
     let ttl = format!("--local-ttl={ttl}");
     dnsmasq(host, UPSTREAM, &["--address=/example/192.0.2.1", &ttl])
 }
 
 /// Starts dnsmasq with the same names and upstream server, and a cache for all queried names.
-fn start_dnsmasq(host: &Host, names: u32, directory: &Path) -> Result<Background> {
+fn start_dnsmasq(host: &Host, names: u32, directory: &Path) -> Result<BackgroundProcess> {
     let hosts = directory.join("hosts");
     let lines: String = (0..names)
         .map(|i| format!("{} {}\n", address(i), local(i)))
@@ -292,7 +299,8 @@ fn register(host: &Host, names: u32) -> Result<f64> {
     Ok(f64::from(names) / done.seconds)
 }
 
-/// Returns the milliseconds from the registration of a new name on one host until another host resolves it.
+/// Returns the milliseconds from the registration of a new name on one host until another host
+/// resolves it.
 fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
     let start = Instant::now();
     let request = put(number);
@@ -305,7 +313,8 @@ fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
         )
     })?;
 
-    // DNS header with one question and the flag "recursion desired". The name, type A and class IN follow.
+    // DNS header with one question and the flag "recursion desired". The name, type A and class IN
+    // follow.
     let mut query = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
     for label in local(number).split('.') {
         query.push(u8::try_from(label.len())?);
@@ -333,7 +342,7 @@ fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
 }
 
 /// Measures the maximum rate, then the latencies at a steady rate.
-fn measure(host: &Host, server: &str, queries: &str, seconds: u64) -> Result<Sample> {
+fn measure(host: &Host, server: &str, queries: &str, seconds: u64) -> Result<DnsperfSample> {
     let fast = dnsperf(host, server, queries, seconds, &[])?;
     let steady = dnsperf(
         host,
@@ -347,7 +356,7 @@ fn measure(host: &Host, server: &str, queries: &str, seconds: u64) -> Result<Sam
     latencies.sort_by(f64::total_cmp);
     ensure!(!latencies.is_empty(), "dnsperf printed no latencies");
 
-    Ok(Sample {
+    Ok(DnsperfSample {
         rate: number(&fast, "Queries per second:")?,
         lost: number(
             fast.split_once("Queries lost:")
@@ -403,13 +412,14 @@ fn text(spread: Spread, digits: usize) -> String {
 }
 
 /// Formats medians and ranges.
-fn cells(samples: &[Sample]) -> String {
-    let [rate, lost, p50, p99] = Sample::METRICS.map(|extract| spread(samples.iter().map(extract)));
+fn cells(samples: &[DnsperfSample]) -> String {
+    let [rate, lost, p50, p99] =
+        DnsperfSample::METRICS.map(|extract| spread(samples.iter().map(extract)));
     let (rate, lost, p50, p99) = (text(rate, 0), text(lost, 2), text(p50, 0), text(p99, 0));
     format!("{rate} | {lost} | {p50} | {p99}")
 }
 
-fn table(rows: &[(&str, [Vec<Sample>; 2])]) -> String {
+fn table(rows: &[(&str, [Vec<DnsperfSample>; 2])]) -> String {
     let mut out =
         "| question | server | a second | lost, % | p50, us | p99, us |\n|---|---|---|---|---|---|\n"
             .to_owned();

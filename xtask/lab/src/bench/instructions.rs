@@ -1,7 +1,9 @@
-//! `cargo xtask bench instructions`: counts the processor's instructions for a packet on each path, in an emulated
-//! machine whose clock advances with each instruction. The results do not depend on the host or its load.
+//! `cargo xtask bench instructions`: counts the processor's instructions for a packet on each path,
+//! in an emulated machine whose clock advances with each instruction. The results do not depend on
+//! the host or its load.
 //!
-//! One thread sends and receives, so that the machine never waits. Medians leave out interrupts and other processes.
+//! One thread sends and receives, so that the machine never waits. Medians leave out interrupts and
+//! other processes.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -19,7 +21,7 @@ use weave_tests::process::{LIMIT, wait_for};
 use xtask::vm::{Arch, Guest, Kernel, Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 
 use super::paths;
-use super::rivals::{self, Rival, Tunnel};
+use super::rivals::{self, Rival, RivalTunnel};
 use crate::released::ensure_release_build_as_root;
 use crate::{packages, shell};
 
@@ -67,7 +69,8 @@ pub struct Arguments {
     /// Count only these rows [default: all]
     #[arg(long, value_delimiter = ',', value_name = "ROWS")]
     only: Vec<Rows>,
-    /// Measure the `weave-ctl` beside this program, and build no release. Only the rows of sleeve need one
+    /// Measure the `weave-ctl` beside this program, and build no release. Only the rows of sleeve
+    /// need one
     #[arg(long, alias = "built")]
     no_release: bool,
     #[arg(long, hide = true)]
@@ -210,7 +213,8 @@ fn low_short_id() -> Result<()> {
     })
 }
 
-/// Calls `measure` while the kernel cannot load `esp4_offload`. This machine exists only for the measurement.
+/// Calls `measure` while the kernel cannot load `esp4_offload`. This machine exists only for the
+/// measurement.
 fn without_offload(measure: impl FnOnce() -> Result<()>) -> Result<()> {
     if Path::new("/sys/module/esp4_offload").exists() {
         wait_for("the end of the last ESP state", LIMIT, || {
@@ -228,7 +232,8 @@ fn without_offload(measure: impl FnOnce() -> Result<()>) -> Result<()> {
     result
 }
 
-/// Creates hosts that track connections, as those of every container runtime do. Their link carries single segments.
+/// Creates hosts that track connections, as those of every container runtime do. Their link carries
+/// single segments.
 fn rival_lab() -> Result<Lab> {
     let lab = plan().build("count-rival")?;
     lab.segment_on_the_link()?;
@@ -254,7 +259,7 @@ fn vxlan_with_esp(name: &str) -> Result<()> {
 
 fn wireguard() -> Result<()> {
     let lab = rival_lab()?;
-    let tunnel = Tunnel::create(Rival::KernelWireguard, &lab)?;
+    let tunnel = RivalTunnel::create(Rival::KernelWireguard, &lab)?;
     let (from, to, address) = tunnel.wait_connected()?;
     row(
         &format!("{}, segments and GRO", tunnel.name),
@@ -265,7 +270,8 @@ fn wireguard() -> Result<()> {
     lab.remove()
 }
 
-/// Launches two hosts, and calls `measure` with a container of the first once they use this overlay.
+/// Launches two hosts, and calls `measure` with a container of the first once they use this
+/// overlay.
 fn weave(
     options: Options,
     overlay: &str,

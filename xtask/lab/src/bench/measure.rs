@@ -10,10 +10,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use weave_tests::lab::netns;
-use weave_tests::process::{self, Background, LIMIT};
+use weave_tests::process::{self, BackgroundProcess, LIMIT};
 
 use super::pingpong::RoundTrip;
-use super::udp::Udp;
+use super::udp::UdpRates;
 
 const IPERF: u16 = 5201;
 const PINGPONG: u16 = 5301;
@@ -21,18 +21,18 @@ const UDP: u16 = 5302;
 
 /// Path from one network namespace to another.
 #[derive(Debug)]
-pub struct Path {
+pub struct MeasuredPath {
     /// Name of the column in the table.
     pub name: &'static str,
     from: String,
     address: IpAddr,
     // Dropping the path kills its servers.
-    _servers: Vec<Background>,
+    _servers: Vec<BackgroundProcess>,
 }
 
 /// Results of one path in one round.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Sample {
+pub struct PathSample {
     /// Throughput with one stream, in Gb/s.
     pub tcp1: f64,
     /// Throughput with four streams, in Gb/s.
@@ -51,7 +51,7 @@ pub struct Sample {
 
 /// Duration of each part of a measurement.
 #[derive(Debug, Clone, Copy)]
-pub struct Times {
+pub struct MeasurementTimes {
     /// Duration of each iperf3 run, in seconds.
     pub tcp: u64,
     /// Duration of the round-trip measurement, in milliseconds.
@@ -60,7 +60,7 @@ pub struct Times {
     pub udp: u64,
 }
 
-impl Times {
+impl MeasurementTimes {
     /// Durations of a round. Many short rounds give steadier medians than a few long ones.
     pub const PUBLISHED: Self = Self {
         tcp: 1,
@@ -69,7 +69,7 @@ impl Times {
     };
 }
 
-impl Path {
+impl MeasuredPath {
     /// Starts the servers at the receiving end, pinned to the receiver's core.
     pub fn new(
         name: &'static str,
@@ -93,7 +93,7 @@ impl Path {
 
         let mut servers = Vec::new();
         for (args, port) in commands {
-            let server = Background::start(&mut pinned_command(to, cores().1, args)?)?;
+            let server = BackgroundProcess::start(&mut pinned_command(to, cores().1, args)?)?;
             process::wait_for(&format!("`{}` to listen", args.join(" ")), LIMIT, || {
                 Ok(netns::listens(server.pid(), port).then_some(()))
             })?;
@@ -109,7 +109,7 @@ impl Path {
     }
 
     /// Runs all measurements once.
-    pub fn sample(&self, times: Times) -> Result<Sample> {
+    pub fn sample(&self, times: MeasurementTimes) -> Result<PathSample> {
         let before = busy_milliseconds()?;
         let (tcp1, gigabits) = self.iperf3(1, times)?;
         let cpu = (busy_milliseconds()? - before) / gigabits;
@@ -120,9 +120,9 @@ impl Path {
             p99,
             connections,
         } = self.run_helper(&["pingpong-client"], PINGPONG, times.pingpong)?;
-        let Udp { delivered, .. } = self.run_helper(&["udp-sender"], UDP, times.udp)?;
+        let UdpRates { delivered, .. } = self.run_helper(&["udp-sender"], UDP, times.udp)?;
 
-        Ok(Sample {
+        Ok(PathSample {
             tcp1,
             tcp4,
             p50,
@@ -141,7 +141,7 @@ impl Path {
     }
 
     /// Returns the received Gb/s and the total number of gigabits.
-    pub fn iperf3(&self, streams: u32, times: Times) -> Result<(f64, f64)> {
+    pub fn iperf3(&self, streams: u32, times: MeasurementTimes) -> Result<(f64, f64)> {
         let (address, streams, seconds) = (
             self.address.to_string(),
             streams.to_string(),
@@ -213,7 +213,8 @@ fn busy_milliseconds() -> Result<f64> {
         .filter_map(|word| word.parse().ok())
         .collect();
 
-    // The columns are: user nice system idle iowait irq softirq. The guest columns are contained in user.
+    // The columns are: user nice system idle iowait irq softirq. The guest columns are contained in
+    // user.
     let busy: f64 = [0, 1, 2, 5, 6]
         .iter()
         .filter_map(|column| ticks.get(*column))

@@ -9,7 +9,7 @@ use weave_tests::soak::sample;
 
 /// Memory of the largest daemon, in MB.
 #[derive(Debug, Serialize)]
-pub struct Memory {
+pub struct DaemonMemory {
     path: &'static str,
     /// Resident memory before the first round.
     before: f64,
@@ -21,7 +21,7 @@ pub struct Memory {
     pids: Vec<i32>,
 }
 
-impl Memory {
+impl DaemonMemory {
     /// Measures the memory before the first round.
     pub fn measure(path: &'static str, pids: Vec<i32>) -> Result<Self> {
         let before = resident_memory(&pids)?;
@@ -45,7 +45,7 @@ impl Memory {
 }
 
 /// Row of a table with the columns path, before, after and peak.
-impl fmt::Display for Memory {
+impl fmt::Display for DaemonMemory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

@@ -1,13 +1,14 @@
 //! `cargo xtask bench metrics`: time that a peer with many neighbours needs to serve its metrics.
 //!
-//! Uses real daemons, each on a host of a lab and connected only to the first one, whose metrics are scraped.
+//! Uses real daemons, each on a host of a lab and connected only to the first one, whose metrics
+//! are scraped.
 
 use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use weave_tests::lab::{Host, Plan, netns};
-use weave_tests::load::{self, Answer, CONTROL, Request};
+use weave_tests::load::{self, CONTROL, Request, TimedResponse};
 use weave_tests::process::wait_for;
 
 use crate::released::ensure_release_build_as_root;
@@ -70,7 +71,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     print_results("one after the other on one connection", kept)?;
 
     let new = (0..arguments.scrapes).map(|_| send_requests(scraped, vec![vec![request.clone()]]));
-    let new: Vec<Vec<Answer>> = new.collect::<Result<_>>()?;
+    let new: Vec<Vec<TimedResponse>> = new.collect::<Result<_>>()?;
     print_results("each on a connection of its own", new.concat())?;
 
     lab.remove()
@@ -111,7 +112,7 @@ fn register(host: &Host, names: u32) -> Result<()> {
 }
 
 /// Sends the requests and returns the successful responses.
-fn send_requests(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<Answer>> {
+fn send_requests(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<TimedResponse>> {
     let done = netns::inside(host.netns(), || {
         load::run(
             CONTROL.parse()?,
@@ -127,7 +128,7 @@ fn send_requests(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<Answer>>
         .collect())
 }
 
-fn print_results(how: &str, answers: Vec<Answer>) -> Result<()> {
+fn print_results(how: &str, answers: Vec<TimedResponse>) -> Result<()> {
     let bytes = answers.last().context("no answers")?.body.len();
     let mut took: Vec<f64> = answers
         .into_iter()

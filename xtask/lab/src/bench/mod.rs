@@ -1,7 +1,8 @@
-//! `cargo xtask bench`: compares weave's overlays with the bare underlay, the kernel's VXLAN, and encrypted tunnels.
+//! `cargo xtask bench`: compares weave's overlays with the bare underlay, the kernel's VXLAN, and
+//! encrypted tunnels.
 //!
-//! The speed of a machine changes during a measurement, so the paths are measured alternately, and only ratios within
-//! a round are compared. Sender and receiver are pinned to one core each.
+//! The speed of a machine changes during a measurement, so the paths are measured alternately, and
+//! only ratios within a round are compared. Sender and receiver are pinned to one core each.
 
 pub mod cluster;
 pub mod cni;
@@ -35,10 +36,10 @@ use serde_json::json;
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay};
 use weave_tests::process;
 
-use self::measure::{Path, Times};
-use self::memory::Memory;
-use self::report::{Series, spread};
-use self::rivals::{Rival, Tunnel};
+use self::measure::{MeasuredPath, MeasurementTimes};
+use self::memory::DaemonMemory;
+use self::report::{PathSeries, spread};
+use self::rivals::{Rival, RivalTunnel};
 use crate::released::ensure_release_build_as_root;
 use crate::shell::{heading, target};
 
@@ -109,7 +110,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         if name.contains("Kubernetes") {
             lab.hosts().iter().try_for_each(Host::prepare_node)?;
         } else if !name.contains("relayed") && !name.contains("XDP") {
-            memory.push(Memory::measure(name, daemons(&lab))?);
+            memory.push(DaemonMemory::measure(name, daemons(&lab))?);
         }
         labs.push(lab);
     }
@@ -126,22 +127,24 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
     if rivals.is_some() {
         for rival in [Rival::WireguardGo, Rival::Nebula] {
-            let tunnel = Tunnel::create(rival, &plain)?;
+            let tunnel = RivalTunnel::create(rival, &plain)?;
             paths.push(tunnel.path()?);
-            memory.push(Memory::measure(tunnel.name, tunnel.pids())?);
+            memory.push(DaemonMemory::measure(tunnel.name, tunnel.pids())?);
             tunnels.push(tunnel);
         }
     }
 
     if !arguments.ipv6 && rivals::has_kernel_wireguard(plain.host(1)?)? {
         crate::packages::install(&[rivals::WG])?;
-        let tunnel = Tunnel::create(Rival::KernelWireguard, &plain)?;
+        let tunnel = RivalTunnel::create(Rival::KernelWireguard, &plain)?;
         paths.push(tunnel.path()?);
         tunnels.push(tunnel);
     }
 
-    let series = measure_in_turns(&paths, rounds, Times::PUBLISHED)?;
-    memory.iter_mut().try_for_each(Memory::measure_again)?;
+    let series = measure_in_turns(&paths, rounds, MeasurementTimes::PUBLISHED)?;
+    memory
+        .iter_mut()
+        .try_for_each(DaemonMemory::measure_again)?;
     drop((paths, tunnels));
     labs.into_iter().chain([plain]).try_for_each(Lab::remove)?;
 
@@ -150,7 +153,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         target().join("bench.json"),
         serde_json::to_string_pretty(&all)?,
     )?;
-    let results = page::Results {
+    let results = page::BenchResults {
         machine,
         rivals,
         has_esp,
@@ -168,7 +171,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 }
 
-/// Returns the overlays to measure. Each has a name, a plan, its options, and the state that its connections must reach.
+/// Returns the overlays to measure. Each has a name, a plan, its options, and the state that its
+/// connections must reach.
 fn overlays(ipv6: bool, has_esp: bool) -> Vec<(&'static str, Plan, Options, &'static str)> {
     let defaults = if ipv6 {
         Options::new().arg("--ipv6")
@@ -219,10 +223,14 @@ fn overlays(ipv6: bool, has_esp: bool) -> Vec<(&'static str, Plan, Options, &'st
 }
 
 /// Measures all paths in each round, and prints the progress.
-fn measure_in_turns(paths: &[Path], rounds: usize, times: Times) -> Result<Vec<Series>> {
-    let mut series: Vec<Series> = paths
+fn measure_in_turns(
+    paths: &[MeasuredPath],
+    rounds: usize,
+    times: MeasurementTimes,
+) -> Result<Vec<PathSeries>> {
+    let mut series: Vec<PathSeries> = paths
         .iter()
-        .map(|path| Series {
+        .map(|path| PathSeries {
             path: path.name,
             rounds: Vec::new(),
         })
@@ -252,8 +260,8 @@ fn daemons(lab: &Lab) -> Vec<i32> {
     lab.hosts().iter().flat_map(Host::daemon_pids).collect()
 }
 
-/// Returns the seconds from the first launch until two containers reach each other. Hosts and containers exist
-/// before.
+/// Returns the seconds from the first launch until two containers reach each other. Hosts and
+/// containers exist before.
 fn launch_to_ping(attempt: usize) -> Result<f64> {
     let lab = paths::for_benchmark(Plan::mesh(2)).build(&format!("bench-launch{attempt}"))?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);

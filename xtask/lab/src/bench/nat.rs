@@ -1,7 +1,9 @@
-//! `cargo xtask bench nat`: puts weave and Nebula through the same NAT routers, and reports for each pair of hosts whether it
-//! gets a direct path, its throughput, and for how long a new public address interrupts it.
+//! `cargo xtask bench nat`: puts weave and Nebula through the same NAT routers, and reports for
+//! each pair of hosts whether it gets a direct path, its throughput, and for how long a new public
+//! address interrupts it.
 //!
-//! The time to a direct path is not compared: weave looks for one before any traffic, and hosts on one LAN connect over TCP.
+//! The time to a direct path is not compared: weave looks for one before any traffic, and hosts on
+//! one LAN connect over TCP.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -10,22 +12,22 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::json;
 use weave_tests::endpoints::answered;
-use weave_tests::lab::{Host, Internet, Lab, Options, Place, Plan, netns};
-use weave_tests::process::{Background, LIMIT, wait_for, wait_for_without_backoff};
+use weave_tests::lab::{Host, HostPlacement, Internet, Lab, Options, Plan, netns};
+use weave_tests::process::{BackgroundProcess, LIMIT, wait_for, wait_for_without_backoff};
 
-use super::measure::{Path, Times};
+use super::measure::{MeasuredPath, MeasurementTimes};
 use super::{PASSWORD, paths, rivals};
 use crate::released::ensure_release_build_as_root;
 
 /// Places of the pairs. Each has a lab of its own, whose first host is public and relays.
-const PAIRS: [[Place; 2]; 7] = [
-    [Place::Filtering, Place::Filtering],
-    [Place::Filtering, Place::Bare],
-    [Place::Bare, Place::Bare],
-    [Place::TwoRouters, Place::Bare],
-    [Place::Filtering, Place::SameLan],
-    [Place::Filtering, Place::PortChanging],
-    [Place::Filtering, Place::NoUdp],
+const PAIRS: [[HostPlacement; 2]; 7] = [
+    [HostPlacement::Filtering, HostPlacement::Filtering],
+    [HostPlacement::Filtering, HostPlacement::Bare],
+    [HostPlacement::Bare, HostPlacement::Bare],
+    [HostPlacement::TwoRouters, HostPlacement::Bare],
+    [HostPlacement::Filtering, HostPlacement::SameLan],
+    [HostPlacement::Filtering, HostPlacement::PortChanging],
+    [HostPlacement::Filtering, HostPlacement::NoUdp],
 ];
 /// Time for which a pair may look for a direct path.
 const TIMEOUT: Duration = Duration::from_secs(12);
@@ -60,7 +62,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
                 .without_keys()
                 .options(Options::new().password(PASSWORD));
             let lab = paths::for_benchmark(plan).build("bench-nat")?;
-            program(&lab, &lab.internet(&[Place::Public, left, right])?)
+            program(&lab, &lab.internet(&[HostPlacement::Public, left, right])?)
         });
         let cells = cells.into_iter().collect::<Result<Vec<String>>>()?;
         println!("| {left:?}, {right:?} | {} |", cells.join(" | "));
@@ -96,8 +98,8 @@ fn weave(lab: &Lab, internet: &Internet<'_>) -> Result<String> {
     )
 }
 
-/// Nebula's addresses are on the hosts, so its packets pass no container's interface. A pair that has reached the relay first
-/// may stay there, so it is also measured without one.
+/// Nebula's addresses are on the hosts, so its packets pass no container's interface. A pair that
+/// has reached the relay first may stay there, so it is also measured without one.
 fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String> {
     let (relay, cert) = (lab.host(1)?, rivals::program("nebula-cert"));
     let ca = relay.run_dir().with_file_name("ca").display().to_string();
@@ -114,8 +116,9 @@ fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String>
     measure(lab, internet, ends, Ipv4Addr::new(10, 77, 0, 3))
 }
 
-/// Starts Nebula with a certificate from the CA whose files begin with `ca`. Host 1 is the lighthouse and the relay.
-fn start_nebula(host: &Host, number: u8, ca: &str, has_relay: bool) -> Result<Background> {
+/// Starts Nebula with a certificate from the CA whose files begin with `ca`. Host 1 is the
+/// lighthouse and the relay.
+fn start_nebula(host: &Host, number: u8, ca: &str, has_relay: bool) -> Result<BackgroundProcess> {
     let cert = rivals::program("nebula-cert");
     let files = format!("{ca}{number}");
     host.sh(&format!("{cert} sign -ca-crt {ca}.crt -ca-key {ca}.key -name h{number} -networks 10.77.0.{number}/24 -out-crt {files}.crt -out-key {files}.key"))?;
@@ -158,7 +161,7 @@ fn measure(
     address: Ipv4Addr,
 ) -> Result<String> {
     let relay = lab.host(1)?;
-    let received = || netns::counter(relay.netns(), "eth1", netns::Counter::ReceivedBytes);
+    let received = || netns::counter(relay.netns(), "eth1", netns::DeviceCounter::ReceivedBytes);
 
     let mut ping = std::process::Command::new("ping");
     netns::enter(
@@ -172,7 +175,7 @@ fn measure(
         ]),
         from,
     )?;
-    let pings = Background::start(&mut ping)?;
+    let pings = BackgroundProcess::start(&mut ping)?;
 
     let start = Instant::now();
     let mut answers_before = 0;
@@ -194,11 +197,11 @@ fn measure(
     }
 
     let path = if is_direct { "direct" } else { "relayed" };
-    let (rate, _) = Path::new("nat", from, to, address)?.iperf3(
+    let (rate, _) = MeasuredPath::new("nat", from, to, address)?.iperf3(
         1,
-        Times {
+        MeasurementTimes {
             tcp: 2,
-            ..Times::PUBLISHED
+            ..MeasurementTimes::PUBLISHED
         },
     )?;
 

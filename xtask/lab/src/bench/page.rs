@@ -1,4 +1,5 @@
-//! `cargo xtask bench --write`: writes docs/reference/bench.md from `page.template`, and the chart that README shows.
+//! `cargo xtask bench --write`: writes docs/reference/bench.md from `page.template`, and the chart
+//! that README shows.
 
 use std::fs;
 use std::path::Path;
@@ -7,8 +8,8 @@ use anyhow::{Context, Result};
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use super::memory::Memory;
-use super::report::{self, Series, Spread};
+use super::memory::DaemonMemory;
+use super::report::{self, PathSeries, Spread};
 use super::rivals::KERNEL_WIREGUARD;
 use crate::shell::{output_of, root};
 
@@ -39,21 +40,21 @@ const OURS: RGBColor = RGBColor(0x1f, 0x6f, 0xeb);
 const OTHERS: RGBColor = RGBColor(0xa0, 0xa8, 0xb0);
 
 /// Results of one run.
-pub struct Results {
+pub struct BenchResults {
     pub machine: String,
     /// Versions of wireguard-go and Nebula, if they were measured.
     pub rivals: Option<String>,
     pub has_esp: bool,
     /// Rounds of each path; the first is the native one.
-    pub series: Vec<Series>,
+    pub series: Vec<PathSeries>,
     /// Table of the run times of the BPF programs.
     pub programs: String,
     /// Seconds from the first launch to the first ping.
     pub launch: Spread,
-    pub memory: Vec<Memory>,
+    pub memory: Vec<DaemonMemory>,
 }
 
-impl Results {
+impl BenchResults {
     /// Returns all tables, for the terminal.
     pub fn tables(&self) -> String {
         self.fill(

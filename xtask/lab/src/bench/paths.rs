@@ -1,5 +1,5 @@
-//! Creates the paths that are compared. Each overlay has its own hosts, so that no path is slowed down by the
-//! interfaces of another.
+//! Creates the paths that are compared. Each overlay has its own hosts, so that no path is slowed
+//! down by the interfaces of another.
 
 use std::net::Ipv4Addr;
 
@@ -7,30 +7,35 @@ use anyhow::Result;
 use weave_tests::endpoints::in_family_of;
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 
-use super::measure::{Path, warm_up};
+use super::measure::{MeasuredPath, warm_up};
 
 /// UDP port of the kernel's VXLAN tunnel.
 const VXLAN_PORT: &str = "8472";
-/// Its VNI, 0x770000. With ESP, some kernels drop GSO packets of a low one (docs/reference/encryption.md).
+/// Its VNI, 0x770000. With ESP, some kernels drop GSO packets of a low one
+/// (docs/reference/encryption.md).
 const VNI: &str = "7798784";
 
 /// Creates the path from host to host over the bare underlay.
-pub fn native(name: &'static str, lab: &Lab) -> Result<Path> {
+pub fn native(name: &'static str, lab: &Lab) -> Result<MeasuredPath> {
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     warm_up(first.netns(), second.address())?;
-    Path::new(name, first.netns(), second.netns(), second.address())
+    MeasuredPath::new(name, first.netns(), second.netns(), second.address())
 }
 
-/// Creates a path like those of simple overlays: a VXLAN device on a bridge with static addresses, without learning
-/// or flooding.
-pub fn kernel_vxlan(lab: &Lab) -> Result<Path> {
+/// Creates a path like those of simple overlays: a VXLAN device on a bridge with static addresses,
+/// without learning or flooding.
+pub fn kernel_vxlan(lab: &Lab) -> Result<MeasuredPath> {
     let (from, to, address) = kernel_tunnel(lab)?;
-    Path::new("kernel vxlan", from.netns(), to.netns(), address)
+    MeasuredPath::new("kernel vxlan", from.netns(), to.netns(), address)
 }
 
-/// Returns the containers at both ends of the path of [`kernel_vxlan`], and the address of the second.
+/// Returns the containers at both ends of the path of [`kernel_vxlan`], and the address of the
+/// second.
 pub fn kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4Addr)> {
-    let (first, second) = (End::new(lab.host(1)?)?, End::new(lab.host(2)?)?);
+    let (first, second) = (
+        VxlanTunnelEnd::new(lab.host(1)?)?,
+        VxlanTunnelEnd::new(lab.host(2)?)?,
+    );
     first.add_peer(&second)?;
     second.add_peer(&first)?;
     warm_up(first.container.netns(), second.address)?;
@@ -68,9 +73,9 @@ pub fn encrypted_kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4A
     Ok((from, to, address))
 }
 
-/// Launches weave and creates the path between the first and the last host, once each of the two has a connection in
-/// `state`.
-pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
+/// Launches weave and creates the path between the first and the last host, once each of the two
+/// has a connection in `state`.
+pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<MeasuredPath> {
     let (first, last) = (lab.host(1)?, lab.host(lab.hosts().len())?);
     lab.launch_all(&[])?;
     let (client, _) = first.attached("c1")?;
@@ -83,24 +88,25 @@ pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
         host.wait_connections(1, state)?;
     }
 
-    Path::new(name, client.netns(), server.netns(), address)
+    MeasuredPath::new(name, client.netns(), server.netns(), address)
 }
 
 /// Changes the plan of a lab for benchmarks: no firewall on the hosts.
 pub fn for_benchmark(plan: Plan) -> Plan {
-    // Firewall rules of the machine must not affect any path, and each benchmark chooses its own encryption.
+    // Firewall rules of the machine must not affect any path, and each benchmark chooses its own
+    // encryption.
     plan.without_firewall().without_keys()
 }
 
 /// End of the kernel's VXLAN tunnel.
-struct End<'a> {
+struct VxlanTunnelEnd<'a> {
     host: &'a Host,
     container: Container,
     address: Ipv4Addr,
     mac: String,
 }
 
-impl<'a> End<'a> {
+impl<'a> VxlanTunnelEnd<'a> {
     fn new(host: &'a Host) -> Result<Self> {
         let number = host.ipv4()?.octets()[3];
         let (address, mac) = (

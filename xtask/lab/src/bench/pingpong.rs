@@ -1,4 +1,5 @@
-//! Measures round trips of 64-byte messages over one TCP connection, and with a new connection for each round trip.
+//! Measures round trips of 64-byte messages over one TCP connection, and with a new connection for
+//! each round trip.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -17,7 +18,8 @@ pub struct RoundTrip {
     pub p50: f64,
     /// 99th percentile.
     pub p99: f64,
-    /// Connections per second that are opened, used for one round trip and closed, as in netperf's TCP_CRR.
+    /// Connections per second that are opened, used for one round trip and closed, as in netperf's
+    /// TCP_CRR.
     pub connections: f64,
 }
 
@@ -75,7 +77,8 @@ fn percentile_us(nanoseconds: &[u64], percent: usize) -> Result<f64> {
 }
 
 fn connections(server: SocketAddr, milliseconds: u64) -> Result<f64> {
-    // Otherwise closed connections use up the ports of this network namespace, which belongs to the lab.
+    // Otherwise closed connections use up the ports of this network namespace, which belongs to the
+    // lab.
     std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "1000")?;
 
     let (start, mut count, mut message) = (Instant::now(), 0.0, [0; MESSAGE]);

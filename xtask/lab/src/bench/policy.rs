@@ -1,5 +1,6 @@
-//! `cargo xtask bench policy`: cost of network policy with few and many rules, beside nftables with the same rules on
-//! the kernel's VXLAN. Both ends are restricted in both directions, which is the most expensive case.
+//! `cargo xtask bench policy`: cost of network policy with few and many rules, beside nftables with
+//! the same rules on the kernel's VXLAN. Both ends are restricted in both directions, which is the
+//! most expensive case.
 
 use std::net::Ipv4Addr;
 use std::time::Instant;
@@ -9,7 +10,7 @@ use serde_json::json;
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::policy::{self, App, only_between};
 
-use super::measure::{Path, Times};
+use super::measure::{MeasuredPath, MeasurementTimes};
 use super::{machine, measure_in_turns, paths, report};
 use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
@@ -48,7 +49,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 
     let paths: Vec<_> = ours.into_iter().chain(theirs).collect();
-    let times = Times {
+    let times = MeasurementTimes {
         tcp: 1,
         pingpong: 500,
         udp: 150,
@@ -68,13 +69,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     labs.into_iter().try_for_each(Lab::remove)
 }
 
-/// Returns address and port of the `rules - 1` rules that do not match the measured traffic. The caller adds the one
-/// that does.
+/// Returns address and port of the `rules - 1` rules that do not match the measured traffic. The
+/// caller adds the one that does.
 fn other_rules(rules: u32) -> impl Iterator<Item = (Ipv4Addr, u32)> {
     (1..rules).map(|number| (Ipv4Addr::from(0x0a64_0000 + 3 * number), 10_000 + number))
 }
 
-fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
+fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<MeasuredPath> {
     let [client, _, server] = App::launch_trio(lab)?;
     lab.hosts()
         .iter()
@@ -108,7 +109,7 @@ fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
         );
     }
 
-    Path::new(
+    MeasuredPath::new(
         name,
         client.container.netns(),
         server.container.netns(),
@@ -117,7 +118,7 @@ fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
 }
 
 /// Filters as well-made policy engines do: connection tracking first, then one look-up in a set.
-fn nftables(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
+fn nftables(name: &'static str, lab: &Lab, rules: u32) -> Result<MeasuredPath> {
     let mut path = paths::kernel_vxlan(lab)?;
     path.name = name;
 

@@ -1,5 +1,5 @@
-//! `cargo xtask bench programs`: run time of the BPF programs for each packet, by the kernel's own statistics, and the
-//! rows of `cargo xtask bench` that depend on it most.
+//! `cargo xtask bench programs`: run time of the BPF programs for each packet, by the kernel's own
+//! statistics, and the rows of `cargo xtask bench` that depend on it most.
 
 use std::time::Duration;
 
@@ -8,12 +8,13 @@ use aya::programs::loaded_programs;
 use aya::sys::{Stats, enable_stats};
 use weave_tests::lab::{Options, Plan};
 
-use super::measure::Times;
+use super::measure::MeasurementTimes;
 use super::report::{spread, table};
 use super::{machine, measure_in_turns, paths};
 use crate::released::ensure_release_build_as_root;
 
-/// Programs that send frames of containers, the program that receives them, and the one that sees them before it.
+/// Programs that send frames of containers, the program that receives them, and the one that sees
+/// them before it.
 const COLUMNS: [&[&str]; 3] = [
     &["weave_port", "weave_netkit"],
     &["weave_underlay"],
@@ -46,7 +47,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         paths::kernel_vxlan(&plain)?,
         paths::weave("weave", &lab, "established fastdp")?,
     ];
-    let series = measure_in_turns(&paths, rounds, Times::PUBLISHED)?;
+    let series = measure_in_turns(&paths, rounds, MeasurementTimes::PUBLISHED)?;
     println!("\n{}", table(&series));
 
     drop(paths);
@@ -54,7 +55,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     lab.remove()
 }
 
-/// Returns a table of the median and [lowest, highest] time of a run of each program, in nanoseconds.
+/// Returns a table of the median and [lowest, highest] time of a run of each program, in
+/// nanoseconds.
 pub fn run_times(rounds: usize) -> Result<String> {
     // The kernel numbers programs in the order in which they are loaded.
     let last_foreign = loaded_programs()
@@ -83,10 +85,12 @@ pub fn run_times(rounds: usize) -> Result<String> {
     ] {
         let mut means = Vec::new();
         for _ in 0..rounds {
-            let before = COLUMNS.map(|names| Totals::read(names, last_foreign));
+            let before = COLUMNS.map(|names| ProgramTotals::read(names, last_foreign));
             path.load(options)?;
             means.push(
-                [0, 1, 2].map(|at| Totals::read(COLUMNS[at], last_foreign).mean_since(&before[at])),
+                [0, 1, 2].map(|at| {
+                    ProgramTotals::read(COLUMNS[at], last_foreign).mean_since(&before[at])
+                }),
             );
         }
 
@@ -104,12 +108,12 @@ pub fn run_times(rounds: usize) -> Result<String> {
 
 /// Statistics of some programs on all hosts of the lab.
 #[derive(Default)]
-struct Totals {
+struct ProgramTotals {
     time: Duration,
     runs: u64,
 }
 
-impl Totals {
+impl ProgramTotals {
     fn read(names: &[&str], last_foreign: Option<u32>) -> Self {
         let mut totals = Self::default();
         for program in loaded_programs().flatten() {

@@ -1,5 +1,5 @@
-//! `cargo xtask bench proxy`: start times of containers with and without the Docker API proxy, and many starts at
-//! once.
+//! `cargo xtask bench proxy`: start times of containers with and without the Docker API proxy, and
+//! many starts at once.
 //!
 //! The same engine without the proxy serves as reference. Both are measured alternately.
 
@@ -127,7 +127,8 @@ fn docker(host: &Host, proxy: bool, args: &[&str]) -> Result<Output> {
     process::run(command.args(args), 5 * LIMIT)
 }
 
-/// Starts one container, and returns its name. Each timeout of the engine is added to `timeouts`, and the start is repeated.
+/// Starts one container, and returns its name. Each timeout of the engine is added to `timeouts`,
+/// and the start is repeated.
 fn start_container(
     host: &Host,
     proxy: bool,
@@ -149,9 +150,9 @@ fn start_container(
     started.ok().map(|_| name)
 }
 
-/// Starts the given number of containers at once, each from a client of its own. Returns their names and the number
-/// of failed attempts. An overloaded engine gives up if its own processes do not answer in time; such starts are
-/// repeated.
+/// Starts the given number of containers at once, each from a client of its own. Returns their
+/// names and the number of failed attempts. An overloaded engine gives up if its own processes do
+/// not answer in time; such starts are repeated.
 fn start_concurrently(host: &Host, proxy: bool, count: usize) -> Result<(Vec<String>, usize)> {
     let timeouts = &AtomicUsize::new(0);
     let names: Result<Vec<String>> = std::thread::scope(|scope| {

@@ -3,20 +3,20 @@
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::measure::Sample;
+use super::measure::PathSample;
 
 /// All rounds of one path.
 #[derive(Debug, Serialize)]
-pub struct Series {
+pub struct PathSeries {
     pub path: &'static str,
     /// Results by round.
-    pub rounds: Vec<Sample>,
+    pub rounds: Vec<PathSample>,
 }
 
 /// Column of the table.
 struct Metric {
     name: &'static str,
-    extract: fn(&Sample) -> f64,
+    extract: fn(&PathSample) -> f64,
     scale: f64,
 }
 
@@ -81,8 +81,9 @@ pub fn spread(values: impl IntoIterator<Item = f64>) -> Spread {
     }
 }
 
-/// Divides the result of `path` by that of `base` in each round, and returns the spread of these ratios.
-fn ratios(path: &Series, base: &Series, extract: fn(&Sample) -> f64) -> Spread {
+/// Divides the result of `path` by that of `base` in each round, and returns the spread of these
+/// ratios.
+fn ratios(path: &PathSeries, base: &PathSeries, extract: fn(&PathSample) -> f64) -> Spread {
     spread(
         path.rounds
             .iter()
@@ -91,8 +92,9 @@ fn ratios(path: &Series, base: &Series, extract: fn(&Sample) -> f64) -> Spread {
     )
 }
 
-/// Formats the table. Each cell contains the median, then the median and spread of the ratios to the first path.
-pub fn table(series: &[Series]) -> String {
+/// Formats the table. Each cell contains the median, then the median and spread of the ratios to
+/// the first path.
+pub fn table(series: &[PathSeries]) -> String {
     let names: String = METRICS
         .iter()
         .map(|metric| format!(" {} |", metric.name))
@@ -112,7 +114,7 @@ pub fn table(series: &[Series]) -> String {
     text
 }
 
-fn cell(path: &Series, base: &Series, metric: &Metric) -> String {
+fn cell(path: &PathSeries, base: &PathSeries, metric: &Metric) -> String {
     let median =
         format_number(spread(path.rounds.iter().map(metric.extract)).median * metric.scale);
     if path.path == base.path {
@@ -127,7 +129,7 @@ fn cell(path: &Series, base: &Series, metric: &Metric) -> String {
 }
 
 /// Returns the same results and all samples as JSON.
-pub fn json(series: &[Series]) -> Value {
+pub fn json(series: &[PathSeries]) -> Value {
     let Some(base) = series.first() else {
         return Value::Null;
     };
@@ -143,7 +145,7 @@ pub fn json(series: &[Series]) -> Value {
 }
 
 /// Returns the ratio of the single-stream TCP throughput of two paths, round by round.
-pub fn tcp_ratio(path: &Series, base: &Series) -> Spread {
+pub fn tcp_ratio(path: &PathSeries, base: &PathSeries) -> Spread {
     ratios(path, base, |sample| sample.tcp1)
 }
 
@@ -160,8 +162,8 @@ pub fn format_number(value: f64) -> String {
 mod tests {
     use super::*;
 
-    fn series(path: &'static str, tcp1: &[f64]) -> Series {
-        let sample = |tcp1: &f64| Sample {
+    fn series(path: &'static str, tcp1: &[f64]) -> PathSeries {
+        let sample = |tcp1: &f64| PathSample {
             tcp1: *tcp1,
             tcp4: 40.0,
             p50: 5.0,
@@ -170,7 +172,7 @@ mod tests {
             connections: 20_000.0,
             cpu: 30.0,
         };
-        Series {
+        PathSeries {
             path,
             rounds: tcp1.iter().map(sample).collect(),
         }

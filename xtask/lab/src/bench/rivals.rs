@@ -1,6 +1,7 @@
-//! Encrypted tunnels in userspace, as references for sleeve: the current wireguard-go and Nebula of Debian sid. The
-//! containers' traffic is routed through them. They carry IP packets instead of Ethernet frames, so they do slightly
-//! less work than sleeve. The kernel's WireGuard is set up in the same way, as a reference for ESP.
+//! Encrypted tunnels in userspace, as references for sleeve: the current wireguard-go and Nebula of
+//! Debian sid. The containers' traffic is routed through them. They carry IP packets instead of
+//! Ethernet frames, so they do slightly less work than sleeve. The kernel's WireGuard is set up in
+//! the same way, as a reference for ESP.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -9,10 +10,10 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use serde_json::json;
 use weave_tests::lab::{Container, Host, Lab, netns};
-use weave_tests::process::{self, Background, LIMIT};
-use xtask::vm::{Arch, Archive};
+use weave_tests::process::{self, BackgroundProcess, LIMIT};
+use xtask::vm::{Arch, DebianArchive};
 
-use super::measure::{Path, warm_up};
+use super::measure::{MeasuredPath, warm_up};
 use crate::packages::{self, Program};
 use crate::shell::{output_of, target};
 
@@ -31,14 +32,15 @@ pub enum Rival {
     KernelWireguard,
 }
 
-/// Downloads and unpacks the rivals, unless an earlier run has. Nothing of sid is installed. Returns their versions.
+/// Downloads and unpacks the rivals, unless an earlier run has. Nothing of sid is installed.
+/// Returns their versions.
 pub fn download() -> Result<String> {
     packages::install(&[WG])?;
 
     let (directory, versions) = (directory(), directory().join("versions"));
     if !versions.exists() {
         let _missing = fs::remove_dir_all(&directory);
-        let sid = Archive::open(&directory, Arch::HOST, &["sid"])?;
+        let sid = DebianArchive::open(&directory, Arch::HOST, &["sid"])?;
         sid.download(&["wireguard-go", "nebula"].map(str::to_owned))?;
 
         let mut found = Vec::new();
@@ -76,25 +78,26 @@ pub fn program(name: &str) -> String {
 }
 
 /// Both daemons of a tunnel; killed when dropped.
-pub struct Tunnel {
+pub struct RivalTunnel {
     pub name: &'static str,
-    ends: [End; 2],
-    daemons: Vec<Background>,
+    ends: [RivalTunnelEnd; 2],
+    daemons: Vec<BackgroundProcess>,
 }
 
-impl Tunnel {
+impl RivalTunnel {
     /// Creates a tunnel between the two hosts of a lab.
     pub fn create(rival: Rival, lab: &Lab) -> Result<Self> {
         let ends = [
-            End::new(rival, lab.host(1)?)?,
-            End::new(rival, lab.host(2)?)?,
+            RivalTunnelEnd::new(rival, lab.host(1)?)?,
+            RivalTunnelEnd::new(rival, lab.host(2)?)?,
         ];
         let [first, second] = &ends;
         let pairs = [(first, second), (second, first)];
 
         let (name, daemons) = match rival {
             Rival::KernelWireguard => {
-                ends.iter().try_for_each(End::create_wireguard_key)?;
+                ends.iter()
+                    .try_for_each(RivalTunnelEnd::create_wireguard_key)?;
                 for (end, other) in pairs {
                     end.host
                         .sh(&format!("ip link add {} type wireguard", end.device))?;
@@ -107,7 +110,8 @@ impl Tunnel {
                 });
             }
             Rival::WireguardGo => {
-                ends.iter().try_for_each(End::create_wireguard_key)?;
+                ends.iter()
+                    .try_for_each(RivalTunnelEnd::create_wireguard_key)?;
                 (
                     "wireguard-go",
                     pairs.map(|(end, other)| end.start_wireguard(other)),
@@ -134,12 +138,13 @@ impl Tunnel {
     }
 
     /// Returns the path from the container of the first host to that of the second.
-    pub fn path(&self) -> Result<Path> {
+    pub fn path(&self) -> Result<MeasuredPath> {
         let (from, to, address) = self.wait_connected()?;
-        Path::new(self.name, from, to, address)
+        MeasuredPath::new(self.name, from, to, address)
     }
 
-    /// Waits until the containers reach each other. Returns their network namespaces, and the address of the second.
+    /// Waits until the containers reach each other. Returns their network namespaces, and the
+    /// address of the second.
     pub fn wait_connected(&self) -> Result<(&str, &str, Ipv4Addr)> {
         let [first, second] = &self.ends;
         let (from, to, address) = (
@@ -150,7 +155,7 @@ impl Tunnel {
         warm_up(from, address).with_context(|| {
             self.daemons
                 .iter()
-                .flat_map(Background::printed)
+                .flat_map(BackgroundProcess::printed)
                 .collect::<String>()
         })?;
         Ok((from, to, address))
@@ -166,19 +171,19 @@ impl Tunnel {
 }
 
 /// Host with a container behind it.
-struct End {
+struct RivalTunnelEnd {
     host: Host,
     container: Container,
     /// First three bytes of the container's subnet.
     subnet: [u8; 3],
-    /// Name of the tunnel's interface. wireguard-go names its control socket after it, in a directory that all labs share,
-    /// so the name contains this process's ID.
+    /// Name of the tunnel's interface. wireguard-go names its control socket after it, in a
+    /// directory that all labs share, so the name contains this process's ID.
     device: String,
     /// Beginning of the paths of keys and settings.
     files: String,
 }
 
-impl End {
+impl RivalTunnelEnd {
     fn new(rival: Rival, host: &Host) -> Result<Self> {
         let (kind, number) = (rival as u8, host.ipv4()?.octets()[3]);
         let device = format!("t{kind}p{}h{number}", std::process::id());
@@ -234,7 +239,7 @@ impl End {
         self.host.sh(&script).map(drop)
     }
 
-    fn start_wireguard(&self, other: &Self) -> Result<Background> {
+    fn start_wireguard(&self, other: &Self) -> Result<BackgroundProcess> {
         let Self { host, device, .. } = self;
         let daemon = host.spawn(&[&program("wireguard-go"), "-f", device])?;
         let made = process::wait_for("wireguard-go to make its device", LIMIT, || {
@@ -262,7 +267,7 @@ impl End {
         Ok(())
     }
 
-    fn start_nebula(&self, other: &Self, ca: &str) -> Result<Background> {
+    fn start_nebula(&self, other: &Self, ca: &str) -> Result<BackgroundProcess> {
         let Self {
             host,
             device,
@@ -293,7 +298,7 @@ impl End {
     }
 }
 
-impl Drop for End {
+impl Drop for RivalTunnelEnd {
     fn drop(&mut self) {
         // A killed wireguard-go leaves its socket behind.
         let _not_there = fs::remove_file(format!("/var/run/wireguard/{}.sock", self.device));

@@ -1,7 +1,8 @@
-//! `cargo xtask bench scale`: simulates clusters of several sizes, and prints what they cost a host.
+//! `cargo xtask bench scale`: simulates clusters of several sizes, and prints what they cost a
+//! host.
 
 use anyhow::{Result, ensure};
-use weave_sim::{Figures, Scale};
+use weave_sim::{Scale, ScaleFigures};
 
 /// Options of `cargo xtask bench scale`.
 #[derive(clap::Args)]
@@ -12,7 +13,8 @@ pub struct Arguments {
     /// Sizes of the clusters
     #[arg(long, value_delimiter = ',', default_value = "10,32,50,100,200")]
     hosts: Vec<usize>,
-    /// Containers of each host. With one, 500 hosts need 2 GB, as each host stores the whole cluster
+    /// Containers of each host. With one, 500 hosts need 2 GB, as each host stores the whole
+    /// cluster
     #[arg(long, default_value_t = 1)]
     containers: usize,
     /// Simulate clusters without a password
@@ -32,7 +34,8 @@ pub struct Arguments {
     verbose: bool,
 }
 
-/// Prints one line for each size. The figures are simulated, so they do not depend on the machine or the build.
+/// Prints one line for each size. The figures are simulated, so they do not depend on the machine
+/// or the build.
 pub fn run(arguments: &Arguments) -> Result<()> {
     ensure!(
         arguments
@@ -42,7 +45,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "--hosts takes sizes from 4 to 3000"
     );
 
-    println!("{}", Figures::HEADING);
+    println!("{}", ScaleFigures::HEADING);
     for &hosts in &arguments.hosts {
         let scale = Scale {
             seed: arguments.seed,

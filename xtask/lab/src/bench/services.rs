@@ -1,4 +1,5 @@
-//! `cargo xtask bench services`: accuracy of bandwidth limits, and the time until a moved address is reached again.
+//! `cargo xtask bench services`: accuracy of bandwidth limits, and the time until a moved address
+//! is reached again.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -134,7 +135,8 @@ fn transfer(from: &Endpoint, to: &Endpoint, seconds: u32) -> Result<(f64, f64)> 
     ))
 }
 
-/// Moves an address from host to host, and returns the longest time until the clients on all hosts had an answer.
+/// Moves an address from host to host, and returns the longest time until the clients on all hosts
+/// had an answer.
 fn moves(lab: &Lab, clients: &[(&str, Endpoint)]) -> Result<Duration> {
     heading("Moves: from the start of attach until clients on all hosts have an answer");
     let mut host = lab.host(1)?;

@@ -1,7 +1,7 @@
 //! Searches the highest rate of 64-byte UDP packets at which less than 1 % is lost.
 //!
-//! The sender offers a rate and the receiver counts the packets that arrive. A TCP connection beside the packets
-//! marks the start and end of each trial.
+//! The sender offers a rate and the receiver counts the packets that arrive. A TCP connection
+//! beside the packets marks the start and end of each trial.
 
 use std::io::{self, Read, Write};
 use std::mem::zeroed;
@@ -23,15 +23,15 @@ const LIMIT: Duration = Duration::from_secs(10);
 
 /// Result of the search.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Udp {
+pub struct UdpRates {
     /// Received packets per second at the highest rate with less than 1 % loss.
     pub delivered: f64,
     /// Maximum number of packets per second that the sender can offer.
     pub offered: f64,
 }
 
-/// Counts packets until killed. Replies to each byte on the TCP connection with the current count, once no more
-/// packets arrive.
+/// Counts packets until killed. Replies to each byte on the TCP connection with the current count,
+/// once no more packets arrive.
 pub fn receive(bind: SocketAddr) -> Result<()> {
     let socket = UdpSocket::bind(bind)?;
     enlarge_receive_buffer(&socket);
@@ -86,7 +86,7 @@ struct Trial {
     loss: f64,
 }
 
-/// Searches with trials of the given duration and prints [`Udp`] as JSON.
+/// Searches with trials of the given duration and prints [`UdpRates`] as JSON.
 pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
     let any = if receiver.is_ipv4() {
         "0.0.0.0:0"
@@ -124,7 +124,10 @@ pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
         }
     }
 
-    println!("{}", serde_json::to_string(&Udp { delivered, offered })?);
+    println!(
+        "{}",
+        serde_json::to_string(&UdpRates { delivered, offered })?
+    );
     Ok(())
 }
 
@@ -160,7 +163,8 @@ fn arrived(control: &mut TcpStream) -> Result<u64> {
     Ok(u64::from_be_bytes(count))
 }
 
-/// Sends `rate` packets per second for `time`. Returns the number of packets sent and the seconds taken.
+/// Sends `rate` packets per second for `time`. Returns the number of packets sent and the seconds
+/// taken.
 fn send_at_rate(socket: &UdpSocket, rate: f64, time: Duration) -> Result<(u64, f64)> {
     let mut buffers = [[0u8; PAYLOAD]; BATCH];
     let mut sent = 0;
@@ -170,8 +174,8 @@ fn send_at_rate(socket: &UdpSocket, rate: f64, time: Duration) -> Result<(u64, f
         if elapsed >= time {
             return Ok((sent, elapsed.as_secs_f64()));
         }
-        // The loop sends while it is behind the rate, which may be infinite. Otherwise it spins, as sleeping is not
-        // precise enough.
+        // The loop sends while it is behind the rate, which may be infinite. Otherwise it spins, as
+        // sleeping is not precise enough.
         if sent as f64 <= rate * elapsed.as_secs_f64() {
             sent += batch(socket, &mut buffers, Direction::Send)?;
         }
@@ -208,7 +212,8 @@ fn batch(
     }
 
     let (fd, list) = (socket.as_raw_fd(), messages.as_mut_ptr());
-    // SAFETY: `list` has BATCH headers, each with one part that points to a live buffer of its size.
+    // SAFETY: `list` has BATCH headers, each with one part that points to a live buffer of its
+    // size.
     let done = unsafe {
         match direction {
             Direction::Send => libc::sendmmsg(fd, list, BATCH as u32, 0),
@@ -227,7 +232,8 @@ fn batch(
 /// Gives a socket a receive buffer of 4 MB.
 pub fn enlarge_receive_buffer(socket: &impl AsRawFd) {
     let size: libc::c_int = 4 << 20;
-    // SAFETY: passes a valid int and its size; a refusal leaves the default, which only lowers the result.
+    // SAFETY: passes a valid int and its size; a refusal leaves the default, which only lowers the
+    // result.
     unsafe {
         let (pointer, length) = ((&raw const size).cast(), size_of_val(&size) as u32);
         libc::setsockopt(

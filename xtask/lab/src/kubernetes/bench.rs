@@ -1,6 +1,8 @@
-//! `cargo xtask bench kubernetes`: time from the request that creates a NetworkPolicy until three nodes enforce it.
+//! `cargo xtask bench kubernetes`: time from the request that creates a NetworkPolicy until three
+//! nodes enforce it.
 //!
-//! All pods are isolated, and the new policy opens them, because an answer shows the moment more exactly than silence.
+//! All pods are isolated, and the new policy opens them, because an answer shows the moment more
+//! exactly than silence.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, UdpSocket};
@@ -10,7 +12,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_tests::kubernetes::{Pod, eventually, network_policy, pod_spec, programs, request_udp};
 use weave_tests::lab::{Host, Plan, netns};
-use weave_tests::process::{Background, LIMIT};
+use weave_tests::process::{BackgroundProcess, LIMIT};
 
 use crate::bench::control::disk::percentile;
 use crate::released::ensure_release_build_as_root;
@@ -49,7 +51,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     cluster.apply(&[network_policy("isolate", json!({"podSelector": {}}))])?;
 
     // Starting kubectl for each request would take longer than everything else.
-    let _proxy = Background::start(cluster.client("kubectl")?.arg("proxy"))?;
+    let _proxy = BackgroundProcess::start(cluster.client("kubectl")?.arg("proxy"))?;
     eventually("kubectl proxy", || request(first, "GET", POLICIES, ""))?;
 
     heading(&format!("{} policies", arguments.rounds));
@@ -95,7 +97,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `to` no longer answers `from`, and returns a non-blocking UDP socket in `from` that sends to `to`.
+/// Waits until `to` no longer answers `from`, and returns a non-blocking UDP socket in `from` that
+/// sends to `to`.
 fn blocked_socket(from: &Pod, to: &Pod) -> Result<UdpSocket> {
     weave_tests::process::wait_for("the isolation of the pods", LIMIT, || {
         Ok(request_udp(&from.netns, to.address(), 1, SILENCE).err())

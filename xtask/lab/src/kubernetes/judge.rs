@@ -1,4 +1,5 @@
-//! `cargo xtask judge netpol`: runs the NetworkPolicy tests of the Kubernetes project against weave.
+//! `cargo xtask judge netpol`: runs the NetworkPolicy tests of the Kubernetes project against
+//! weave.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,8 @@ use xtask::setup_kubernetes::{self, Source};
 use crate::lab;
 use crate::shell::{heading, rerun_as_root, target};
 
-/// Number of parallel tests. They spend most of their time waiting for blocked connections to time out.
+/// Number of parallel tests. They spend most of their time waiting for blocked connections to time
+/// out.
 const CONCURRENCY: usize = 8;
 
 /// Test suite of another project.
@@ -118,7 +120,8 @@ fn e2e(cluster: &Cluster, pattern: &str, options: &[&str]) -> Result<Output> {
     process::run(command.args(options), 4 * TIMEOUT)
 }
 
-/// Returns the names of the passed tests in the output of `e2e.test`, which has a line of JSON for each result.
+/// Returns the names of the passed tests in the output of `e2e.test`, which has a line of JSON for
+/// each result.
 fn parse_passed_tests(output: &str) -> Vec<String> {
     output.lines().filter_map(passed_test).collect()
 }

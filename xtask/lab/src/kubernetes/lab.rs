@@ -1,4 +1,5 @@
-//! `cargo xtask lab kubernetes`: a cluster with weave on the hosts of the lab, kept for experiments.
+//! `cargo xtask lab kubernetes`: a cluster with weave on the hosts of the lab, kept for
+//! experiments.
 
 use std::os::unix::process::CommandExt as _;
 

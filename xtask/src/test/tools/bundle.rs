@@ -1,6 +1,7 @@
 //! Debian's packages as archives that the lab's hosts unpack for themselves.
 //!
-//! They are never installed on this machine: cloud-init would reconfigure it at its next boot, and the servers would open ports.
+//! They are never installed on this machine: cloud-init would reconfigure it at its next boot, and
+//! the servers would open ports.
 
 use std::fs;
 use std::process::Command;
@@ -8,9 +9,10 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::shell::{run, target};
-use crate::vm::{Arch, Archive, host_release};
+use crate::vm::{Arch, DebianArchive, host_release};
 
-/// Packages that make one archive, together with those of their dependencies that this machine lacks.
+/// Packages that make one archive, together with those of their dependencies that this machine
+/// lacks.
 pub(crate) struct PackageBundle {
     /// Path of the archive in the target directory.
     pub path: &'static str,
@@ -67,7 +69,7 @@ impl PackageBundle {
             fs::remove_dir_all(&partial)?;
         }
 
-        let archive = Archive::open(
+        let archive = DebianArchive::open(
             &partial,
             Arch::HOST,
             &[&release, &format!("{release}-security")],

@@ -1,4 +1,5 @@
-//! Builds `cnitool`, the reference client of CNI, for the tests. Debian has it only in a source package.
+//! Builds `cnitool`, the reference client of CNI, for the tests. Debian has it only in a source
+//! package.
 
 use std::fs;
 use std::process::Command;
@@ -7,7 +8,8 @@ use anyhow::{Result, ensure};
 
 use crate::shell::target;
 
-/// Script that builds `./cnitool`. It gives apt temporary package lists, so that nothing on this machine changes.
+/// Script that builds `./cnitool`. It gives apt temporary package lists, so that nothing on this
+/// machine changes.
 const BUILD: &str = r#"
 tools=$PWD work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

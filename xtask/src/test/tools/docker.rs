@@ -1,4 +1,5 @@
-//! Unpacks into `target/tools` the parts of Docker that the distribution may lack: Compose 2, and other engines.
+//! Unpacks into `target/tools` the parts of Docker that the distribution may lack: Compose 2, and
+//! other engines.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,7 +9,7 @@ use anyhow::{Context, Result};
 
 use crate::setup;
 use crate::shell::{find, run, target};
-use crate::vm::{Arch, Archive};
+use crate::vm::{Arch, DebianArchive};
 
 /// Path of Compose 2 in the target directory.
 pub(crate) const COMPOSE: &str = "tools/docker-compose";
@@ -52,7 +53,8 @@ pub(crate) fn unpack_engine() -> Result<()> {
     })
 }
 
-/// Unpacks a package into `target/tools/PACKAGE-SUITE` unless that exists, and returns this directory.
+/// Unpacks a package into `target/tools/PACKAGE-SUITE` unless that exists, and returns this
+/// directory.
 fn unpack(package: &str, suite: &str) -> Result<PathBuf> {
     let directory = target().join(format!("tools/{package}-{suite}"));
     if directory.exists() {
@@ -65,7 +67,7 @@ fn unpack(package: &str, suite: &str) -> Result<PathBuf> {
         fs::remove_dir_all(&partial)?;
     }
 
-    let archive = Archive::open(&partial, Arch::HOST, &[suite])?;
+    let archive = DebianArchive::open(&partial, Arch::HOST, &[suite])?;
     archive.download(&[package.to_owned()])?;
     archive.unpack(&partial, &["usr/share"])?;
 

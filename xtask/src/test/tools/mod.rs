@@ -10,7 +10,7 @@ use std::fs;
 
 use anyhow::Result;
 
-use super::{Results, Tier};
+use super::{CheckResults, Tier};
 use crate::packages::Program;
 use crate::setup::{self, CNI, DOCKER, PROGRAMS};
 use crate::setup_kubernetes::from_conda_forge;
@@ -58,9 +58,9 @@ const LATER_TIERS: [Program; 16] = [
 /// Installs what the tests of a tier need.
 ///
 /// # Errors
-/// If no lab can run, or the user declines. A program that only some tests need is recorded in `results` as left out,
-/// unless the run is strict.
-pub fn install(results: &mut Results, tier: Tier) -> Result<()> {
+/// If no lab can run, or the user declines. A program that only some tests need is recorded in
+/// `results` as left out, unless the run is strict.
+pub fn install(results: &mut CheckResults, tier: Tier) -> Result<()> {
     // Stages of `qualify` overlap, and would write the same files.
     fs::create_dir_all(target())?;
     let lock = fs::File::create(target().join("setup.lock"))?;
@@ -83,7 +83,7 @@ pub fn install(results: &mut Results, tier: Tier) -> Result<()> {
     docker::unpack_engine()
 }
 
-fn install_packages(results: &mut Results, tier: Tier) -> Result<()> {
+fn install_packages(results: &mut CheckResults, tier: Tier) -> Result<()> {
     let mut programs = [&PROGRAMS[..], &DOCKER, &CNI, &FIRST_TIER].concat();
     if tier >= Tier::Nightly {
         programs.extend(LATER_TIERS);

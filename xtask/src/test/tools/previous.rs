@@ -17,7 +17,8 @@ const VARIABLE: &str = "WEAVE_PREVIOUS";
 /// File that was added by the first commit with recorded samples of the formats.
 const FIRST_SAMPLE: &str = "tests/data/options.txt";
 
-/// Builds the package, unless an earlier call has. A development build has the formats of a release, and needs no link-time optimisation.
+/// Builds the package, unless an earlier call has. A development build has the formats of a
+/// release, and needs no link-time optimisation.
 pub(crate) fn build() -> Result<()> {
     let commit = commit().with_context(|| {
         format!("cannot find the previous release: fetch the whole history and its tags, or set {VARIABLE} to a commit")
@@ -66,7 +67,8 @@ fn xtask_in(source: &Path) -> Command {
     command
 }
 
-/// Returns the commit of the last release with another version, or else the first one with recorded samples.
+/// Returns the commit of the last release with another version, or else the first one with recorded
+/// samples.
 fn commit() -> Option<String> {
     let own_tag = concat!("--exclude=v", env!("CARGO_PKG_VERSION"));
     let name = env::var(VARIABLE)

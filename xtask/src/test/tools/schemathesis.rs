@@ -1,4 +1,5 @@
-//! Installs schemathesis, which tests the HTTP API against its description. Debian has no package for it.
+//! Installs schemathesis, which tests the HTTP API against its description. Debian has no package
+//! for it.
 
 use std::process::Command;
 

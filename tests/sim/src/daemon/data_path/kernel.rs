@@ -1,7 +1,7 @@
 //! Simulated kernel: routes, ESP tunnels and the fast path. Tables and tunnels outlive the daemon.
 //!
-//! `Kernel` carries out the node's commands after a short delay. It wraps frames in VXLAN and ESP, and accepts a
-//! protected packet only if it has the matching tunnel.
+//! `Kernel` carries out the node's commands after a short delay. It wraps frames in VXLAN and ESP,
+//! and accepts a protected packet only if it has the matching tunnel.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,17 +11,17 @@ use rand::RngExt;
 use weave_common::{FLOOD_SLEEVE, Heartbeat, NextHop, host_ip, ip_addr};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_paths::esp::{self, Encapsulation, KeyParameters, TunnelEvent, TunnelId};
 use weave_paths::{
-    KernelCommand, NewPath, PathInput, Protection, SendError, SessionId, TrafficSource,
-    UnderlayRoute, forwarding, weave_net,
+    KernelCommand, NewPath, PathInput, SendError, SessionId, TrafficSource, UnderlayRoute,
+    VxlanProtection, forwarding, weave_net,
 };
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
-use super::Event;
-use super::packets::{Content, Frame, Packet, Wrapping};
+use super::DataPathEvent;
+use super::packets::{Frame, FrameContent, Packet, PacketWrapping};
 use crate::underlay::{Dropped, Header, INTERFACE_MTU};
 use crate::{Daemon, Interface, Protocol, World, name, node_of};
 
@@ -38,7 +38,7 @@ const UDP_LEN: usize = 8;
 const TOO_BIG: Dropped = "longer than the interface's MTU";
 
 /// Protection of a VXLAN packet.
-pub(super) enum Seal {
+pub(super) enum VxlanSeal {
     None,
     /// Weave Net's tunnel, with this SPI.
     WeaveNet(u32),
@@ -48,7 +48,7 @@ pub(super) enum Seal {
 /// ESP states towards a weave peer.
 struct Tunnel {
     id: TunnelId,
-    ends: Box<esp::Tunnel>,
+    ends: Box<esp::EspTunnel>,
     is_open: bool,
     is_active: bool,
     /// End of the grace period, once it has begun.
@@ -66,7 +66,7 @@ struct WeaveNetTunnel {
 
 #[derive(Default)]
 pub(super) struct Kernel {
-    pub tables: forwarding::Tables,
+    pub tables: forwarding::ForwardingTables,
     lacks_esp: bool,
     /// Time that each change takes in addition to [`KERNEL_TIME`].
     delay: Duration,
@@ -77,7 +77,8 @@ pub(super) struct Kernel {
     tunnels: BTreeMap<u16, Tunnel>,
     last_slot: u16,
     weave_net: BTreeMap<ConnId, WeaveNetTunnel>,
-    /// All tunnels that have ever been opened. A second state with the same key would repeat its nonces.
+    /// All tunnels that have ever been opened. A second state with the same key would repeat its
+    /// nonces.
     opened: Vec<(SessionKey, Encapsulation)>,
 }
 
@@ -127,7 +128,7 @@ impl Kernel {
     }
 
     /// Returns the outer header and the protection of the packets for a next hop.
-    fn encapsulate(&self, hop: &NextHop) -> Result<(Header, Seal), Dropped> {
+    fn encapsulate(&self, hop: &NextHop) -> Result<(Header, VxlanSeal), Dropped> {
         let remote = ip_addr(hop.remote_ip);
         let header = |protocol, port| Header {
             local: Some(ip_addr(hop.local_ip)),
@@ -150,7 +151,7 @@ impl Kernel {
             };
             return Ok((
                 header,
-                Seal::Tunnel(tunnel.ends.secret.clone(), tunnel.id.encapsulation),
+                VxlanSeal::Tunnel(tunnel.ends.secret.clone(), tunnel.id.encapsulation),
             ));
         }
 
@@ -162,7 +163,7 @@ impl Kernel {
             let spi = tunnel
                 .and_then(|tunnel| tunnel.outbound)
                 .ok_or("no IPsec state")?;
-            return Ok((header(Protocol::Esp, 0), Seal::WeaveNet(spi)));
+            return Ok((header(Protocol::Esp, 0), VxlanSeal::WeaveNet(spi)));
         }
 
         let protocol = if hop.flags & NextHop::NO_BYPASS == 0 {
@@ -170,14 +171,15 @@ impl Kernel {
         } else {
             Protocol::Vxlan
         };
-        Ok((header(protocol, hop.port), Seal::None))
+        Ok((header(protocol, hop.port), VxlanSeal::None))
     }
 
-    /// Checks the protection of a packet. Returns the neighbour whose frames it may carry, if there is one.
+    /// Checks the protection of a packet. Returns the neighbour whose frames it may carry, if there
+    /// is one.
     fn decapsulate(
         &self,
         now: Now,
-        seal: &Seal,
+        seal: &VxlanSeal,
         source: IpAddr,
     ) -> Result<Option<ShortId>, Dropped> {
         let mut tunnels = self.tunnels.values().filter(|tunnel| {
@@ -189,7 +191,7 @@ impl Kernel {
             .filter(|tunnel| tunnel.remote == source);
 
         let is_accepted = match seal {
-            Seal::Tunnel(secret, encapsulation) => {
+            VxlanSeal::Tunnel(secret, encapsulation) => {
                 let tunnel = tunnels.find(|tunnel| {
                     tunnel.ends.secret == *secret && tunnel.id.encapsulation == *encapsulation
                 });
@@ -200,8 +202,8 @@ impl Kernel {
                         .short_id,
                 ));
             }
-            Seal::WeaveNet(spi) => weave_net.any(|tunnel| tunnel.inbound == *spi),
-            Seal::None => tunnels.next().is_none() && weave_net.next().is_none(),
+            VxlanSeal::WeaveNet(spi) => weave_net.any(|tunnel| tunnel.inbound == *spi),
+            VxlanSeal::None => tunnels.next().is_none() && weave_net.next().is_none(),
         };
 
         if !is_accepted {
@@ -236,7 +238,8 @@ impl World<Daemon> {
         }
     }
 
-    /// Returns whether the kernel of one host has a next hop for its neighbour's frames, and the neighbour accepts them.
+    /// Returns whether the kernel of one host has a next hop for its neighbour's frames, and the
+    /// neighbour accepts them.
     #[must_use]
     pub fn forwards(&self, from: usize, to: usize) -> bool {
         let Some(hop) = self.next_hop(from, to) else {
@@ -263,7 +266,8 @@ impl World<Daemon> {
                     .and_then(|own| own.short_id)
     }
 
-    /// Returns whether the kernel of one host sends its neighbour a copy of each flood that begins there.
+    /// Returns whether the kernel of one host sends its neighbour a copy of each flood that begins
+    /// there.
     #[must_use]
     pub fn floods(&self, from: usize, to: usize) -> bool {
         let tables = &self.nodes[from].data_path.kernel.tables;
@@ -314,7 +318,7 @@ impl World<Daemon> {
             node,
             node_of(path.peer),
             packet.len() - 8,
-            Content::Heartbeat(heartbeat),
+            FrameContent::Heartbeat(heartbeat),
         );
 
         let result = self.send_vxlan(node, &hop, frame);
@@ -332,7 +336,7 @@ impl World<Daemon> {
         frame: Frame,
     ) -> Result<(), Dropped> {
         let (header, seal) = self.nodes[node].data_path.kernel.encapsulate(hop)?;
-        if matches!(seal, Seal::None) && self.nodes[node].launch.has_password {
+        if matches!(seal, VxlanSeal::None) && self.nodes[node].launch.has_password {
             self.fail(&format!(
                 "peer {node} sends unencrypted VXLAN to {}",
                 header.to
@@ -353,7 +357,7 @@ impl World<Daemon> {
             sender: node,
             header,
             len,
-            wrapping: Wrapping::Vxlan(seal),
+            wrapping: PacketWrapping::Vxlan(seal),
             frame,
         });
         Ok(())
@@ -363,7 +367,7 @@ impl World<Daemon> {
         &mut self,
         node: usize,
         packet: &Packet,
-        seal: &Seal,
+        seal: &VxlanSeal,
         source: IpAddr,
     ) -> Result<(), Dropped> {
         let host = &self.nodes[node];
@@ -376,12 +380,12 @@ impl World<Daemon> {
         }
 
         let neighbour = host.data_path.kernel.decapsulate(self.now, seal, source)?;
-        if let Content::Heartbeat(mut heartbeat) = packet.frame.content {
+        if let FrameContent::Heartbeat(mut heartbeat) = packet.frame.content {
             match (seal, neighbour) {
-                (Seal::Tunnel(..), Some(id)) => heartbeat.src = id.get().into(),
+                (VxlanSeal::Tunnel(..), Some(id)) => heartbeat.src = id.get().into(),
                 _ => heartbeat.outer_src = host_ip(source),
             }
-            self.tell(node, Input::Path(PathInput::Heartbeat(heartbeat)));
+            self.tell(node, NodeInput::Path(PathInput::Heartbeat(heartbeat)));
             return Ok(());
         }
 
@@ -395,7 +399,7 @@ impl World<Daemon> {
         let kernel = &mut self.nodes[node].process.data_path.kernel;
         kernel.busy_until = kernel.busy_until.max(self.now) + kernel.delay + time;
         let delay = kernel.busy_until - self.now;
-        self.post_path(node, delay, Event::Kernel(Box::new(command)));
+        self.post_path(node, delay, DataPathEvent::Kernel(Box::new(command)));
     }
 
     pub(super) fn change_kernel(&mut self, node: usize, command: KernelCommand) {
@@ -405,7 +409,7 @@ impl World<Daemon> {
             KernelCommand::Reroute(session, remote) => self.report_route(node, session, remote),
             KernelCommand::OpenTunnel(id, ends) => {
                 let event = self.open_tunnel(node, id, ends);
-                self.tell(node, Input::Path(PathInput::Tunnel(id, event)));
+                self.tell(node, NodeInput::Path(PathInput::Tunnel(id, event)));
             }
             KernelCommand::ActivateTunnel(id) => {
                 let found = kernel
@@ -416,7 +420,7 @@ impl World<Daemon> {
                     tunnel.is_active = true;
                     self.tell(
                         node,
-                        Input::Path(PathInput::Tunnel(id, TunnelEvent::Encrypting { slot })),
+                        NodeInput::Path(PathInput::Tunnel(id, TunnelEvent::Encrypting { slot })),
                     );
                 }
             }
@@ -424,7 +428,10 @@ impl World<Daemon> {
                 if let Some(tunnel) = kernel.weave_net.get_mut(&conn) {
                     tunnel.outbound = Some(key.spi);
                     let event = weave_net::TunnelEvent::Encrypting;
-                    self.tell(node, Input::Path(PathInput::WeaveNetTunnel(conn, event)));
+                    self.tell(
+                        node,
+                        NodeInput::Path(PathInput::WeaveNetTunnel(conn, event)),
+                    );
                 }
             }
             KernelCommand::Close(session) => kernel.close(self.now, session),
@@ -443,12 +450,12 @@ impl World<Daemon> {
         let remote = path.remote.ip();
         let kernel = &mut self.nodes[node].process.data_path.kernel;
         match (&path.protection, session) {
-            (Protection::None, _) if path.has_fast_path => {
+            (VxlanProtection::None, _) if path.has_fast_path => {
                 kernel
                     .tunnels
                     .retain(|_, tunnel| tunnel.is_open || tunnel.ends.remote.ip() != remote);
             }
-            (Protection::WeaveNet(_), SessionId::Connection(conn)) if path.has_fast_path => {
+            (VxlanProtection::WeaveNet(_), SessionId::Connection(conn)) if path.has_fast_path => {
                 let spi = self.rng.random_range(esp::MIN_SPI..u32::MAX);
                 kernel.weave_net.insert(
                     conn,
@@ -462,7 +469,10 @@ impl World<Daemon> {
                     nonce: [0; 32],
                     spi,
                 });
-                self.tell(node, Input::Path(PathInput::WeaveNetTunnel(conn, event)));
+                self.tell(
+                    node,
+                    NodeInput::Path(PathInput::WeaveNetTunnel(conn, event)),
+                );
             }
             _ => {}
         }
@@ -501,10 +511,10 @@ impl World<Daemon> {
             vxlan_ifindex: (host.launch.has_fast_path && path.has_fast_path).then_some(3),
             bypass: weave_paths::StackBypass::Allowed,
         };
-        self.tell(node, Input::Path(PathInput::Route(session, route)));
+        self.tell(node, NodeInput::Path(PathInput::Route(session, route)));
     }
 
-    fn open_tunnel(&mut self, node: usize, id: TunnelId, ends: Box<esp::Tunnel>) -> TunnelEvent {
+    fn open_tunnel(&mut self, node: usize, id: TunnelId, ends: Box<esp::EspTunnel>) -> TunnelEvent {
         let key = (ends.secret.clone(), id.encapsulation);
         if self.nodes[node].data_path.kernel.opened.contains(&key) {
             self.fail(&format!(

@@ -1,7 +1,7 @@
 //! Packets of the overlays on the wire: their delivery, their costs, and a log of their fates.
 //!
-//! A `Frame` travels between two hosts in one `Packet` for each link. Each host's `Capture` records what has happened to
-//! its packets, so that a failed test can print them.
+//! A `Frame` travels between two hosts in one `Packet` for each link. Each host's `Capture` records
+//! what has happened to its packets, so that a failed test can print them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use rand::RngExt;
 use weave_common::Heartbeat;
-use weave_paths::sleeve::{Route, SpecialFrame};
+use weave_paths::sleeve::{SleeveRoute, SpecialFrame};
 use weave_types::Now;
 
 use super::pings::Ping;
 use super::streams::Stream;
-use super::{Event, kernel, sleeve};
+use super::{DataPathEvent, kernel, sleeve};
 use crate::underlay::{Dropped, Header, Transit};
-use crate::{Daemon, Protocol, Sent, World, daemon};
+use crate::{Daemon, Protocol, SentTotals, World, daemon};
 
 /// Number of packets that each host's log keeps.
 const LOG_LEN: usize = 10_000;
@@ -27,7 +27,7 @@ const SHOWN: usize = 100;
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy)]
-pub(super) enum Content {
+pub(super) enum FrameContent {
     Heartbeat(Heartbeat),
     Special(SpecialFrame),
     Ping(Ping),
@@ -40,13 +40,13 @@ pub(super) struct Frame {
     pub to: usize,
     /// Length with the Ethernet header, in bytes.
     pub len: usize,
-    pub content: Content,
+    pub content: FrameContent,
     /// Latest relay, and the number of relays so far.
     pub relay: Option<(usize, u8)>,
 }
 
 impl Frame {
-    pub fn new(from: usize, to: usize, len: usize, content: Content) -> Self {
+    pub fn new(from: usize, to: usize, len: usize, content: FrameContent) -> Self {
         Self {
             from,
             to,
@@ -57,7 +57,7 @@ impl Frame {
     }
 
     pub fn is_ping(&self) -> bool {
-        matches!(self.content, Content::Ping(_))
+        matches!(self.content, FrameContent::Ping(_))
     }
 
     pub fn relayed_by(self, node: usize) -> Result<Self, Dropped> {
@@ -73,9 +73,9 @@ impl Frame {
     }
 }
 
-pub(super) enum Wrapping {
-    Vxlan(kernel::Seal),
-    Sleeve(sleeve::Seals),
+pub(super) enum PacketWrapping {
+    Vxlan(kernel::VxlanSeal),
+    Sleeve(sleeve::SleeveSeals),
 }
 
 /// Packet on one link.
@@ -84,7 +84,7 @@ pub(super) struct Packet {
     pub header: Header,
     /// Length of the IP packet, or of the longest fragment, in bytes.
     pub len: usize,
-    pub wrapping: Wrapping,
+    pub wrapping: PacketWrapping,
     pub frame: Frame,
 }
 
@@ -101,7 +101,7 @@ pub struct InFlight {
     carrier: Carrier,
 }
 
-struct Record {
+struct PacketLogEntry {
     sent_at: Now,
     sender: usize,
     /// Header and length in bytes; `None` if the frame has not left the host.
@@ -111,7 +111,7 @@ struct Record {
     fate: Result<(), Dropped>,
 }
 
-impl fmt::Display for Record {
+impl fmt::Display for PacketLogEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -132,13 +132,15 @@ impl fmt::Display for Record {
         }
 
         match self.frame.content {
-            Content::Heartbeat(heartbeat) => write!(f, "heartbeat {:016x}", heartbeat.conn_uid)?,
-            Content::Special(SpecialFrame::Probe(probe)) => {
+            FrameContent::Heartbeat(heartbeat) => {
+                write!(f, "heartbeat {:016x}", heartbeat.conn_uid)?
+            }
+            FrameContent::Special(SpecialFrame::Probe(probe)) => {
                 let kind = if probe.is_reply { "reply" } else { "probe" };
                 write!(f, "{kind} {:x} tunnels={:b}", probe.token, probe.tunnels)?;
             }
-            Content::Special(other) => write!(f, "{other:?}")?,
-            Content::Ping(ping) => write!(f, "{ping}")?,
+            FrameContent::Special(other) => write!(f, "{other:?}")?,
+            FrameContent::Ping(ping) => write!(f, "{ping}")?,
         }
 
         write!(f, ": {}", self.fate.err().unwrap_or("ok"))
@@ -149,8 +151,8 @@ impl fmt::Display for Record {
 #[derive(Default)]
 pub(super) struct Capture {
     /// Its own probes, replies and heartbeats, by peer, destination and protocol.
-    probes: BTreeMap<(usize, IpAddr, Protocol), Sent>,
-    log: VecDeque<Record>,
+    probes: BTreeMap<(usize, IpAddr, Protocol), SentTotals>,
+    log: VecDeque<PacketLogEntry>,
 }
 
 impl super::DataPath {
@@ -161,15 +163,15 @@ impl super::DataPath {
 }
 
 impl World<Daemon> {
-    /// Returns the IP packets with probes and replies that a host has sent for a peer, of those destinations and
-    /// protocols that `selects` accepts.
+    /// Returns the IP packets with probes and replies that a host has sent for a peer, of those
+    /// destinations and protocols that `selects` accepts.
     pub fn probes(
         &self,
         from: usize,
         to: usize,
         selects: impl Fn(IpAddr, Protocol) -> bool,
-    ) -> Sent {
-        let mut total = Sent::default();
+    ) -> SentTotals {
+        let mut total = SentTotals::default();
         for (&(peer, ip, protocol), sent) in &self.nodes[from].data_path.capture.probes {
             if peer == to && selects(ip, protocol) {
                 total.messages += sent.messages;
@@ -180,7 +182,8 @@ impl World<Daemon> {
         total
     }
 
-    /// Describes the packets of a pair up to a time. A ping is left out if it has fared like the one before.
+    /// Describes the packets of a pair up to a time. A ping is left out if it has fared like the
+    /// one before.
     #[must_use]
     pub fn packet_log(&self, [a, b]: [usize; 2], until: Now) -> String {
         let sent = |from: usize, to: usize| {
@@ -212,7 +215,7 @@ impl World<Daemon> {
         lines[lines.len().saturating_sub(shown)..].join("\n")
     }
 
-    fn log_record(&mut self, record: Record) {
+    fn log_record(&mut self, record: PacketLogEntry) {
         if self.underlay.is_routed {
             let log = &mut self.nodes[record.frame.from].data_path.capture.log;
             if log.len() == LOG_LEN {
@@ -229,7 +232,7 @@ impl World<Daemon> {
         source: Option<SocketAddr>,
         fate: Result<(), Dropped>,
     ) {
-        self.log_record(Record {
+        self.log_record(PacketLogEntry {
             sent_at,
             sender: packet.sender,
             wire: Some((packet.header, packet.len)),
@@ -242,7 +245,7 @@ impl World<Daemon> {
     /// Logs a frame if it has not left a host.
     pub(super) fn log_unsent(&mut self, sender: usize, frame: Frame, fate: Result<(), Dropped>) {
         if fate.is_err() {
-            self.log_record(Record {
+            self.log_record(PacketLogEntry {
                 sent_at: self.now,
                 sender,
                 wire: None,
@@ -310,12 +313,12 @@ impl World<Daemon> {
 
         match passage {
             Ok((delay, carrier)) => {
-                let event = Event::Packet(Box::new(InFlight {
+                let event = DataPathEvent::Packet(Box::new(InFlight {
                     packet,
                     sent_at: self.now,
                     carrier,
                 }));
-                self.post_to_host(sender, delay, daemon::Event::DataPath(event));
+                self.post_to_host(sender, delay, daemon::DaemonEvent::DataPath(event));
             }
             Err(why) => self.log_packet(&packet, self.now, None, Err(why)),
         }
@@ -347,10 +350,15 @@ impl World<Daemon> {
         }
 
         match &packet.wrapping {
-            Wrapping::Vxlan(seal) => self.receive_vxlan(node, packet, seal, source.unwrap().ip()),
-            Wrapping::Sleeve(seals) => {
-                self.receive_sleeve(node, packet, seals, source.map_or(Route::Tcp, Route::Udp))
+            PacketWrapping::Vxlan(seal) => {
+                self.receive_vxlan(node, packet, seal, source.unwrap().ip())
             }
+            PacketWrapping::Sleeve(seals) => self.receive_sleeve(
+                node,
+                packet,
+                seals,
+                source.map_or(SleeveRoute::Tcp, SleeveRoute::Udp),
+            ),
         }
     }
 }

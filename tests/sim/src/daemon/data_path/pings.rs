@@ -1,18 +1,19 @@
-//! Pings of containers, which follow the forwarding tables, and the samples of traffic that they cause.
+//! Pings of containers, which follow the forwarding tables, and the samples of traffic that they
+//! cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use weave_common::NextHop;
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_paths::sleeve::headers::ETH_LEN;
 use weave_paths::{PathInput, SAMPLE_INTERVAL, TrafficSample, TrafficSource};
 use weave_types::Now;
 
-use super::Event;
+use super::DataPathEvent;
 use super::kernel::short_id;
-use super::packets::{Content, Frame, Packet};
+use super::packets::{Frame, FrameContent, Packet};
 use crate::underlay::Dropped;
 use crate::{Daemon, Protocol, World};
 
@@ -21,7 +22,7 @@ const FLOW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Path that a frame has taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Path {
+pub enum FramePath {
     Direct(Protocol),
     /// Through other hosts, of which this was the last.
     Relay(usize),
@@ -31,7 +32,7 @@ pub enum Path {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {
     /// Paths of the request and of the reply.
-    pub paths: [Path; 2],
+    pub paths: [FramePath; 2],
     pub round_trip: Duration,
     /// Length of the IP packets in bytes, after the containers have obeyed the MTUs in the tables.
     pub len: usize,
@@ -43,7 +44,7 @@ pub(super) struct Ping {
     number: usize,
     sent_at: Now,
     /// In a reply: the path of the request.
-    request: Option<Path>,
+    request: Option<FramePath>,
 }
 
 impl fmt::Display for Ping {
@@ -76,7 +77,8 @@ impl Pings {
 }
 
 impl World<Daemon> {
-    /// Sends an IP packet of `len` bytes between containers of two hosts. Returns its number for [`Self::echo`].
+    /// Sends an IP packet of `len` bytes between containers of two hosts. Returns its number for
+    /// [`Self::echo`].
     pub fn ping(&mut self, from: usize, to: usize, len: usize) -> usize {
         self.nodes[from].data_path.pings.sent += 1;
         let number = self.nodes[from].data_path.pings.sent;
@@ -88,7 +90,7 @@ impl World<Daemon> {
         };
         self.forward(
             from,
-            Frame::new(from, to, ETH_LEN + len, Content::Ping(ping)),
+            Frame::new(from, to, ETH_LEN + len, FrameContent::Ping(ping)),
         );
 
         number
@@ -100,11 +102,11 @@ impl World<Daemon> {
         let ping = Ping {
             number: 0,
             sent_at: self.now,
-            request: Some(Path::Relay(from)),
+            request: Some(FramePath::Relay(from)),
         };
         self.forward(
             from,
-            Frame::new(from, to, ETH_LEN + 84, Content::Ping(ping)),
+            Frame::new(from, to, ETH_LEN + 84, FrameContent::Ping(ping)),
         );
     }
 
@@ -125,7 +127,7 @@ impl World<Daemon> {
         if !flows {
             all.remove(&to);
         } else if all.insert(to) && all.len() == 1 {
-            self.post_path(from, Duration::ZERO, Event::Flows);
+            self.post_path(from, Duration::ZERO, DataPathEvent::Flows);
         }
     }
 
@@ -135,7 +137,7 @@ impl World<Daemon> {
             self.ping(node, to, 84);
         }
         if !flows.is_empty() {
-            self.post_path(node, FLOW_INTERVAL, Event::Flows);
+            self.post_path(node, FLOW_INTERVAL, DataPathEvent::Flows);
         }
     }
 
@@ -156,7 +158,7 @@ impl World<Daemon> {
     /// Handles a container's frame that a host has decrypted.
     pub(super) fn receive_ping(&mut self, node: usize, packet: &Packet) -> Result<(), Dropped> {
         let frame = packet.frame;
-        let Content::Ping(mut ping) = frame.content else {
+        let FrameContent::Ping(mut ping) = frame.content else {
             return Err("not a container's frame");
         };
 
@@ -167,8 +169,8 @@ impl World<Daemon> {
 
         let path = frame
             .relay
-            .map_or(Path::Direct(packet.header.protocol), |(relay, _)| {
-                Path::Relay(relay)
+            .map_or(FramePath::Direct(packet.header.protocol), |(relay, _)| {
+                FramePath::Relay(relay)
             });
 
         if let Some(request) = ping.request {
@@ -186,7 +188,7 @@ impl World<Daemon> {
             ping.request = Some(path);
             self.forward(
                 node,
-                Frame::new(node, frame.from, frame.len, Content::Ping(ping)),
+                Frame::new(node, frame.from, frame.len, FrameContent::Ping(ping)),
             );
         }
 
@@ -195,7 +197,7 @@ impl World<Daemon> {
 
     fn counter(&mut self, node: usize, source: TrafficSource) -> &mut TrafficSample {
         if self.nodes[node].data_path.pings.counters.is_empty() {
-            self.post_path(node, SAMPLE_INTERVAL, Event::Sample);
+            self.post_path(node, SAMPLE_INTERVAL, DataPathEvent::Sample);
         }
 
         let counters = &mut self.nodes[node].data_path.pings.counters;
@@ -225,7 +227,7 @@ impl World<Daemon> {
         let counters = std::mem::take(&mut self.nodes[node].data_path.pings.counters);
         self.tell(
             node,
-            Input::Path(PathInput::Traffic(counters.into_values().collect())),
+            NodeInput::Path(PathInput::Traffic(counters.into_values().collect())),
         );
     }
 }

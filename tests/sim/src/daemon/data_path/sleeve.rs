@@ -1,23 +1,23 @@
 //! Simulated threads of sleeve: sessions, probes, and the fragments that relays pass on.
 //!
-//! `Sleeve` holds the sessions and tables that the node has commanded. Nothing is really encrypted: a packet carries its
-//! seal, and the receiver accepts it if one of its sessions matches.
+//! `Sleeve` holds the sessions and tables that the node has commanded. Nothing is really encrypted:
+//! a packet carries its seal, and the receiver accepts it if one of its sessions matches.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_paths::sleeve::headers::{ETH_LEN, RECORD_HEADER_LEN, packet_overhead};
 use weave_paths::sleeve::{
-    self, NextHop, PathEvent, PathState, Probe, Route, SleeveConnection, SpecialFrame, Tables,
-    Transport,
+    self, NextHop, PathEvent, PathState, Probe, SleeveConnection, SleeveRoute, SleeveTables,
+    SleeveTransport, SpecialFrame,
 };
 use weave_paths::{PathInput, SessionId, SleeveCommand, TrafficSource};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::packets::{Content, Frame, Packet, Wrapping};
+use super::packets::{Frame, FrameContent, Packet, PacketWrapping};
 use crate::underlay::{Dropped, Header, INTERFACE_MTU};
 use crate::{Daemon, Protocol, World, name, node_of};
 
@@ -34,12 +34,12 @@ const HOLD_TIME: Duration = Duration::from_secs(5);
 
 /// Session ID or name with which a packet begins, and its encryption.
 #[derive(Clone)]
-pub(super) struct Seal {
+pub(super) struct SleeveSeal {
     id: PeerName,
-    cipher: Option<sleeve::Session>,
+    cipher: Option<sleeve::SleeveEncryption>,
 }
 
-impl Seal {
+impl SleeveSeal {
     /// Returns the bytes that a packet has in addition to its frame.
     fn overhead(&self) -> usize {
         packet_overhead(self.cipher.is_some()) + RECORD_HEADER_LEN
@@ -47,15 +47,15 @@ impl Seal {
 }
 
 /// Protection of one of sleeve's packets.
-pub(super) struct Seals {
-    outer: Seal,
+pub(super) struct SleeveSeals {
+    outer: SleeveSeal,
     /// Seal of the packet whose fragments this one carries.
-    inner: Option<Seal>,
+    inner: Option<SleeveSeal>,
 }
 
 pub(super) struct Session {
     pub peer: usize,
-    pub seal: Seal,
+    pub seal: SleeveSeal,
     received_id: PeerName,
     strict_source: bool,
     state: PathState,
@@ -67,7 +67,7 @@ impl Session {
         Self {
             peer: node_of(connection.remote),
             strict_source: connection.strict_source && connection.session.is_none(),
-            seal: Seal {
+            seal: SleeveSeal {
                 id,
                 cipher: connection.session,
             },
@@ -76,7 +76,7 @@ impl Session {
         }
     }
 
-    fn accepts(&self, seal: &Seal) -> bool {
+    fn accepts(&self, seal: &SleeveSeal) -> bool {
         if self.received_id != seal.id {
             return false;
         }
@@ -95,9 +95,9 @@ impl Session {
     /// Returns the header of the packets that carry frames; `None` if they go in the stream.
     fn header(&self) -> Result<Option<Header>, Dropped> {
         match self.state.transport {
-            Transport::Tcp => Ok(None),
-            Transport::Relay => Err("the session with the relay is relayed itself"),
-            Transport::Udp | Transport::MtuLimited => {
+            SleeveTransport::Tcp => Ok(None),
+            SleeveTransport::Relay => Err("the session with the relay is relayed itself"),
+            SleeveTransport::Udp | SleeveTransport::MtuLimited => {
                 let to = self.state.remote.ok_or("the session has no address")?;
                 Ok(Some(Header {
                     local: Some(self.state.local),
@@ -111,14 +111,14 @@ impl Session {
 #[derive(Default)]
 pub(super) struct Sleeve {
     pub sessions: BTreeMap<SessionId, Session>,
-    pub tables: Box<Tables>,
+    pub tables: Box<SleeveTables>,
     /// Frames that wait for a path, with the times at which they are dropped.
     held: Vec<(Now, Frame)>,
 }
 
 impl Sleeve {
     /// Returns the session that accepts a packet.
-    pub fn open(&self, seal: &Seal) -> Result<SessionId, Dropped> {
+    pub fn open(&self, seal: &SleeveSeal) -> Result<SessionId, Dropped> {
         let found = self
             .sessions
             .iter()
@@ -199,7 +199,7 @@ impl World<Daemon> {
             _ => 22,
         };
 
-        let frame = Frame::new(node, session.peer, len, Content::Special(special));
+        let frame = Frame::new(node, session.peer, len, FrameContent::Special(special));
         let result = self.send_sealed(node, id, header, None, frame);
         self.log_unsent(node, frame, result);
     }
@@ -208,7 +208,7 @@ impl World<Daemon> {
         &mut self,
         node: usize,
         id: SessionId,
-        route: Route,
+        route: SleeveRoute,
         local: Option<IpAddr>,
         ttl: Option<u8>,
         probe: Probe,
@@ -216,7 +216,7 @@ impl World<Daemon> {
         let session = self.commanded_session(node, id);
 
         // A turn takes no time here, but a real peer's frames can arrive between two commands.
-        let invites_frames = probe.is_reply && matches!(route, Route::Udp(_));
+        let invites_frames = probe.is_reply && matches!(route, SleeveRoute::Udp(_));
         if invites_frames && session.strict_source && session.state.remote.is_none() {
             self.fail(&format!(
                 "peer {node} answers a probe before sleeve accepts frames in {id:?}"
@@ -226,11 +226,11 @@ impl World<Daemon> {
         let seal = session.seal.clone();
         let unpadded = PROBE_LEN + probe.observed.map_or(0, |_| OBSERVED_LEN);
         let len = unpadded.max(ETH_LEN + usize::from(probe.mtu));
-        let content = Content::Special(SpecialFrame::Probe(Probe { mtu: 0, ..probe }));
+        let content = FrameContent::Special(SpecialFrame::Probe(Probe { mtu: 0, ..probe }));
         let frame = Frame::new(node, session.peer, len, content);
 
         let result = match route {
-            Route::Udp(to) => {
+            SleeveRoute::Udp(to) => {
                 let header = Header {
                     protocol: Protocol::Udp,
                     local,
@@ -239,8 +239,8 @@ impl World<Daemon> {
                 };
                 self.send_sealed(node, id, Some(header), None, frame)
             }
-            Route::Tcp => self.send_sealed(node, id, None, None, frame),
-            Route::Relay(relay) => self.send_fragments(node, relay, seal, frame),
+            SleeveRoute::Tcp => self.send_sealed(node, id, None, None, frame),
+            SleeveRoute::Relay(relay) => self.send_fragments(node, relay, seal, frame),
         };
         self.log_unsent(node, frame, result);
     }
@@ -327,9 +327,11 @@ impl World<Daemon> {
         self.count_sent(node, TrafficSource::Sleeve(peer), &frame);
 
         match state.transport {
-            Transport::Relay => self.send_fragments(node, peer, seal, frame),
-            Transport::MtuLimited => self.send_sealed(node, id, header?, Some(seal), frame),
-            Transport::Udp | Transport::Tcp => self.send_sealed(node, id, header?, None, frame),
+            SleeveTransport::Relay => self.send_fragments(node, peer, seal, frame),
+            SleeveTransport::MtuLimited => self.send_sealed(node, id, header?, Some(seal), frame),
+            SleeveTransport::Udp | SleeveTransport::Tcp => {
+                self.send_sealed(node, id, header?, None, frame)
+            }
         }
     }
 
@@ -337,7 +339,7 @@ impl World<Daemon> {
         &mut self,
         node: usize,
         towards: PeerName,
-        inner: Seal,
+        inner: SleeveSeal,
         frame: Frame,
     ) -> Result<(), Dropped> {
         let relays = &self.nodes[node].data_path.sleeve.tables.relays;
@@ -350,13 +352,14 @@ impl World<Daemon> {
         self.send_sealed(node, id, header, Some(inner), frame)
     }
 
-    /// Sends a packet of a session in UDP, or without a header in the stream. The longest fragment stands for all.
+    /// Sends a packet of a session in UDP, or without a header in the stream. The longest fragment
+    /// stands for all.
     fn send_sealed(
         &mut self,
         node: usize,
         id: SessionId,
         header: Option<Header>,
-        inner: Option<Seal>,
+        inner: Option<SleeveSeal>,
         frame: Frame,
     ) -> Result<(), Dropped> {
         let session = self.session(node, id)?;
@@ -372,7 +375,7 @@ impl World<Daemon> {
             payload = payload.min(usize::from(session.state.limits.max_payload));
         }
 
-        let wrapping = Wrapping::Sleeve(Seals { outer, inner });
+        let wrapping = PacketWrapping::Sleeve(SleeveSeals { outer, inner });
         let packet = |header, len| Packet {
             sender: node,
             header,
@@ -416,8 +419,8 @@ impl World<Daemon> {
         &mut self,
         node: usize,
         packet: &Packet,
-        seals: &Seals,
-        mut route: Route,
+        seals: &SleeveSeals,
+        mut route: SleeveRoute,
     ) -> Result<(), Dropped> {
         if !self.nodes[node].up {
             return Err("the receiver's daemon is down");
@@ -431,7 +434,7 @@ impl World<Daemon> {
         // Special frames for a paused daemon wait in its socket.
         if frame.is_ping() || frame.to != node {
             self.check_threads(node)?;
-            if let Route::Udp(source) = route
+            if let SleeveRoute::Udp(source) = route
                 && session.strict_source
                 && session
                     .state
@@ -455,13 +458,13 @@ impl World<Daemon> {
             }
 
             id = self.nodes[node].data_path.sleeve.open(inner)?;
-            route = Route::Relay(name(neighbour));
+            route = SleeveRoute::Relay(name(neighbour));
             if neighbour != frame.from {
                 self.count_received(node, TrafficSource::Sleeve(name(frame.from)), &frame);
             }
         }
 
-        let Content::Special(special) = frame.content else {
+        let FrameContent::Special(special) = frame.content else {
             if !self.nodes[node]
                 .data_path
                 .sleeve
@@ -476,7 +479,7 @@ impl World<Daemon> {
 
         let event = match (special, route) {
             (SpecialFrame::Probe(probe), _) => PathEvent::Probe(probe, route),
-            (SpecialFrame::Heartbeat { conn_uid }, Route::Udp(from)) => {
+            (SpecialFrame::Heartbeat { conn_uid }, SleeveRoute::Udp(from)) => {
                 PathEvent::Heartbeat { conn_uid, from }
             }
             (SpecialFrame::FragmentationTest, _) => PathEvent::FragmentationTest,
@@ -486,7 +489,7 @@ impl World<Daemon> {
             }
         };
 
-        self.tell(node, Input::Path(PathInput::Sleeve(id, event)));
+        self.tell(node, NodeInput::Path(PathInput::Sleeve(id, event)));
         Ok(())
     }
 }

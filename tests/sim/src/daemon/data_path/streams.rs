@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_paths::PathInput;
 use weave_types::Now;
 
-use super::Event;
+use super::DataPathEvent;
 use crate::underlay::{Dropped, Header};
 use crate::{Daemon, Interface, Protocol, World, name};
 
@@ -76,9 +76,9 @@ impl World<Daemon> {
             && self.nodes[node].group == self.nodes[peer].group
         {
             let delay = self.underlay.link(node, peer, interface).delay;
-            self.post_path(node, delay * 3, Event::Ticket(peer, stream));
+            self.post_path(node, delay * 3, DataPathEvent::Ticket(peer, stream));
         } else {
-            self.post_path(node, DIAL_TIMEOUT, Event::Reset(peer, stream));
+            self.post_path(node, DIAL_TIMEOUT, DataPathEvent::Reset(peer, stream));
         }
     }
 
@@ -123,7 +123,7 @@ impl World<Daemon> {
 
     fn send_reset(&mut self, from: usize, to: usize, stream: Stream) {
         if let Ok(link) = self.underlay.tcp_link(from, to, stream.interface) {
-            self.post_path(to, link.delay, Event::Reset(from, stream));
+            self.post_path(to, link.delay, DataPathEvent::Reset(from, stream));
         }
     }
 

@@ -1,5 +1,5 @@
-//! Gossip channel `weave-delegations` (control.md 1.20): the signed records from which the ring follows in a cluster with host
-//! keys.
+//! Gossip channel `weave-delegations` (control.md 1.20): the signed records from which the ring
+//! follows in a cluster with host keys.
 //!
 //! # Invariants
 //! - Only delegations that count, or may count once an earlier one arrives, are kept.
@@ -12,29 +12,31 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weave_membership::members::Members;
-use weave_membership::roster::{Digest, PublicKey, Purpose};
+use weave_membership::roster::{Digest, PublicKey, SignaturePurpose};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::{Checksum, Version};
 use weave_mesh::record_set::{Keys, RecordSet};
-use weave_mesh::records::{Limits, highest_timestamp};
-use weave_mesh::signing::Keys as _;
+use weave_mesh::records::{ChannelLimits, highest_timestamp};
+use weave_mesh::signing::MemberKeys as _;
 use weave_types::address::{Address, Range};
 use weave_types::name::PeerName;
 use weave_types::network::UNICAST;
 
 pub use self::table::Assignment;
-use self::table::{Delegation, Signer, Table};
+use self::table::{Delegation, DelegationSigner, OwnershipTable};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-delegations";
-/// Limits of the channel, in bytes. Only members have a share; their delegations leave it when an admin confirms them.
-const LIMITS: Limits = Limits {
+/// Limits of the channel, in bytes. Only members have a share; their delegations leave it when an
+/// admin confirms them.
+const LIMITS: ChannelLimits = ChannelLimits {
     per_origin: 512 << 10,
-    ..Limits::NO_RECORDS
+    ..ChannelLimits::NO_RECORDS
 };
 /// Size from which no further record is added to a message, in bytes.
 const MAX_MESSAGE: usize = 2 << 20;
-/// Bit in the key of a delegation. That of a [`Content::Usage`] is the name of its host.
+/// Bit in the key of a delegation. That of a [`AddressRecordContent::Usage`] is the name of its
+/// host.
 const DELEGATION_BIT: u64 = 1 << 63;
 
 /// Signed record.
@@ -43,17 +45,17 @@ pub struct AddressRecord {
     /// Allocation range of the signer.
     pub of: Range,
     #[serde(flatten)]
-    pub content: Content,
+    pub content: AddressRecordContent,
 }
 
 /// Payload of an [`AddressRecord`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
-pub enum Content {
+pub enum AddressRecordContent {
     /// Gives ranges new owners, or confirms their owners.
     Delegation { assignments: Vec<Assignment> },
-    /// Numbers of the signer's addresses that are in use, by the first address of their ring entry. The highest version
-    /// counts.
+    /// Numbers of the signer's addresses that are in use, by the first address of their ring entry.
+    /// The highest version counts.
     Usage {
         version: u64,
         used: Vec<(Address, u32)>,
@@ -62,7 +64,7 @@ pub enum Content {
 
 /// Delegation with a valid signature.
 #[derive(Debug)]
-struct Stored {
+struct StoredDelegation {
     line: String,
     digest: Digest,
     by: PublicKey,
@@ -70,9 +72,9 @@ struct Stored {
     assignments: Vec<Assignment>,
 }
 
-/// [`Content::Usage`] with a valid signature.
+/// [`AddressRecordContent::Usage`] with a valid signature.
 #[derive(Debug, Clone)]
-struct Usage {
+struct UsageRecord {
     line: String,
     version: Version,
     used: Vec<(Address, u32)>,
@@ -80,7 +82,7 @@ struct Usage {
 
 /// Changes of the channel since [`Delegations::take_news`].
 #[derive(Debug, Default)]
-pub(crate) struct News {
+pub(crate) struct DelegationChanges {
     /// Whether the table or a host's usage may have changed.
     pub(crate) is_changed: bool,
     /// Neighbours that have sent their records, or have no newer ones.
@@ -95,10 +97,10 @@ pub struct Delegations {
     range: Range,
     /// `None` unless only host keys count.
     members: Option<Arc<Members>>,
-    records: BTreeMap<u64, Stored>,
+    records: BTreeMap<u64, StoredDelegation>,
     last_arrival: u64,
-    table: Table,
-    usage: BTreeMap<PeerName, Usage>,
+    table: OwnershipTable,
+    usage: BTreeMap<PeerName, UsageRecord>,
     /// Checksum of all versions, unless a record has changed since.
     checksum: std::sync::OnceLock<Checksum>,
     unannounced: Keys,
@@ -106,7 +108,7 @@ pub struct Delegations {
     unsent: Keys,
     /// Changed delegations by arrival; `None` for removed ones.
     unsaved: BTreeMap<u64, Option<String>>,
-    news: Option<News>,
+    news: Option<DelegationChanges>,
     /// Whether a record was refused for its signer since the roster last changed.
     has_refused: bool,
 }
@@ -116,29 +118,30 @@ fn key_of(digest: Digest) -> u64 {
 }
 
 /// Returns the authority that a line has; `None` if it does not count.
-fn signer(members: &Members, by: PublicKey, digest: Digest) -> Option<Signer> {
+fn signer(members: &Members, by: PublicKey, digest: Digest) -> Option<DelegationSigner> {
     let roster = members.roster();
     if roster.is_admin(by) {
-        Some(Signer::Admin)
+        Some(DelegationSigner::Admin)
     } else if roster.is_by_admin(by, digest) {
-        Some(Signer::FormerAdmin)
+        Some(DelegationSigner::FormerAdmin)
     } else {
         let host = roster.hosts().get(&by)?;
         roster
             .is_by_member(by, digest)
-            .then_some(Signer::Member(host.name))
+            .then_some(DelegationSigner::Member(host.name))
     }
 }
 
 impl Delegations {
-    /// Creates the channel from the saved lines, by arrival. They count once [`Self::set_members`] is called.
+    /// Creates the channel from the saved lines, by arrival. They count once [`Self::set_members`]
+    /// is called.
     pub(crate) fn new(range: Range, saved: BTreeMap<u64, String>) -> Self {
         let mut delegations = Self {
             range,
             members: None,
             records: BTreeMap::new(),
             last_arrival: saved.keys().last().copied().unwrap_or_default(),
-            table: Table::default(),
+            table: OwnershipTable::default(),
             usage: BTreeMap::new(),
             checksum: Default::default(),
             unannounced: Keys::new(),
@@ -149,14 +152,14 @@ impl Delegations {
         };
 
         for (arrival, line) in saved {
-            if let Some(by) = Purpose::Addresses.signer(&line)
+            if let Some(by) = SignaturePurpose::Addresses.signer(&line)
                 && let Ok(AddressRecord {
-                    content: Content::Delegation { assignments },
+                    content: AddressRecordContent::Delegation { assignments },
                     ..
                 }) = serde_json::from_str(&line)
             {
                 let digest = Digest::hash_of(line.as_bytes());
-                let stored = Stored {
+                let stored = StoredDelegation {
                     line,
                     digest,
                     by,
@@ -175,7 +178,8 @@ impl Delegations {
         self.members.as_ref()
     }
 
-    /// Follows a change of the roster. Returns whether neighbours may have records that this host lacks now.
+    /// Follows a change of the roster. Returns whether neighbours may have records that this host
+    /// lacks now.
     pub(crate) fn set_members(&mut self, members: Arc<Members>) -> bool {
         self.usage.retain(|host, _| members.is_member(*host));
         let is_first = self.members.replace(members).is_none();
@@ -184,7 +188,7 @@ impl Delegations {
         std::mem::take(&mut self.has_refused) || is_first || self.records.len() < before
     }
 
-    pub(crate) fn table(&self) -> &Table {
+    pub(crate) fn table(&self) -> &OwnershipTable {
         &self.table
     }
 
@@ -220,7 +224,7 @@ impl Delegations {
     }
 
     /// Returns whether later delegations may rest on this one.
-    fn is_passed_on(&self, delegation: &Stored) -> bool {
+    fn is_passed_on(&self, delegation: &StoredDelegation) -> bool {
         let mut assignments = delegation.assignments.iter();
         assignments.any(|old| {
             self.table
@@ -235,7 +239,7 @@ impl Delegations {
         self.news.is_some()
     }
 
-    pub(crate) fn take_news(&mut self) -> Option<News> {
+    pub(crate) fn take_news(&mut self) -> Option<DelegationChanges> {
         self.news.take()
     }
 
@@ -255,7 +259,7 @@ impl Delegations {
         self.broadcast(out, unsent);
     }
 
-    fn sign(&self, content: Content) -> Option<String> {
+    fn sign(&self, content: AddressRecordContent) -> Option<String> {
         let record = AddressRecord {
             of: self.range,
             content,
@@ -265,13 +269,14 @@ impl Delegations {
                 .as_ref()?
                 .credentials()
                 .key
-                .sign(Purpose::Addresses, &record),
+                .sign(SignaturePurpose::Addresses, &record),
         )
     }
 
-    /// Signs and applies a delegation. Returns its line; `None`, without any change, if it does not count.
+    /// Signs and applies a delegation. Returns its line; `None`, without any change, if it does not
+    /// count.
     pub(crate) fn delegate(&mut self, assignments: Vec<Assignment>) -> Option<String> {
-        let line = self.sign(Content::Delegation { assignments })?;
+        let line = self.sign(AddressRecordContent::Delegation { assignments })?;
         let key = self.store(&line, u64::MAX, None)?;
         self.evaluate();
         if self.table.parts().all(|part| part.source != key) {
@@ -291,7 +296,7 @@ impl Delegations {
 
         let last = self.usage.get(&own).map_or(0, |usage| usage.version.number);
         let version = last.saturating_add(1).max(unix_now.unsigned_abs());
-        if let Some(line) = self.sign(Content::Usage { version, used }) {
+        if let Some(line) = self.sign(AddressRecordContent::Usage { version, used }) {
             self.store(&line, u64::MAX, None);
         }
     }
@@ -327,7 +332,8 @@ impl Delegations {
         new
     }
 
-    /// Checks and stores a record whose versions do not exceed `ceiling`. Returns its key if it is new.
+    /// Checks and stores a record whose versions do not exceed `ceiling`. Returns its key if it is
+    /// new.
     fn store(&mut self, line: &str, ceiling: u64, neighbour: Option<PeerName>) -> Option<u64> {
         let digest = Digest::hash_of(line.as_bytes());
         if self.records.contains_key(&key_of(digest)) {
@@ -335,7 +341,7 @@ impl Delegations {
         }
 
         let AddressRecord { of, content } = serde_json::from_str(line).ok()?;
-        let by = Purpose::Addresses.signer(line)?;
+        let by = SignaturePurpose::Addresses.signer(line)?;
         let signer = self
             .members
             .as_ref()
@@ -354,24 +360,25 @@ impl Delegations {
         self.checksum.take();
         let line = line.to_owned();
         match content {
-            Content::Usage { version, used } => {
+            AddressRecordContent::Usage { version, used } => {
                 let version = Version {
                     number: version.min(ceiling),
                     tag: key_of(digest) as u32,
                 };
                 self.store_usage(
                     by,
-                    Usage {
+                    UsageRecord {
                         line,
                         version,
                         used,
                     },
                 )
             }
-            Content::Delegation { assignments } => {
+            AddressRecordContent::Delegation { assignments } => {
                 let signed = self.records.values().filter(|stored| stored.by == by);
                 let size = signed.map(|stored| stored.line.len()).sum::<usize>() + line.len();
-                let has_room = size <= LIMITS.per_origin || !matches!(signer, Signer::Member(_));
+                let has_room =
+                    size <= LIMITS.per_origin || !matches!(signer, DelegationSigner::Member(_));
                 let is_valid = assignments.iter().all(|assignment| {
                     assignment.range.size() > 0
                         && assignment.range.end <= UNICAST.end.max(of.end)
@@ -386,7 +393,7 @@ impl Delegations {
                 self.unsaved.insert(arrival, Some(line.clone()));
                 self.records.insert(
                     key_of(digest),
-                    Stored {
+                    StoredDelegation {
                         line,
                         digest,
                         by,
@@ -399,7 +406,7 @@ impl Delegations {
         }
     }
 
-    fn store_usage(&mut self, by: PublicKey, usage: Usage) -> Option<u64> {
+    fn store_usage(&mut self, by: PublicKey, usage: UsageRecord) -> Option<u64> {
         let host = self.members.as_ref()?.roster().member(by)?.name;
         let is_newer = self
             .usage
@@ -438,11 +445,11 @@ impl Delegations {
                 })
             })
             .collect();
-        let mut table = Table::of_admins(&counting);
+        let mut table = OwnershipTable::of_admins(&counting);
 
         let mut kept: Keys = table.parts().map(|part| part.source).collect();
         for delegation in &counting {
-            let is_by_member = matches!(delegation.signer, Signer::Member(_));
+            let is_by_member = matches!(delegation.signer, DelegationSigner::Member(_));
             if is_by_member
                 && !delegation
                     .assignments
@@ -474,13 +481,13 @@ impl Delegations {
         self.news.get_or_insert_default().is_changed = true;
     }
 
-    fn usage_at(&self, key: u64) -> Option<&Usage> {
+    fn usage_at(&self, key: u64) -> Option<&UsageRecord> {
         self.usage.get(&PeerName::from_u64(key)?)
     }
 }
 
 impl RecordSet for Delegations {
-    const LIMITS: Limits = LIMITS;
+    const LIMITS: ChannelLimits = LIMITS;
 
     fn keys(&self) -> Keys {
         let usage = self.usage.keys().map(|host| host.as_u64());

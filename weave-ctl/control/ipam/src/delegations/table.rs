@@ -1,8 +1,8 @@
 //! Ownership table that follows from a set of delegations (control.md 1.20).
 //!
-//! Each address has a version. An admin assigns it in any version, and the highest counts. After that its owner passes it on
-//! in the next version, and so forth. If an owner has signed one version twice, the delegation that arrived first counts
-//! until an admin confirms one.
+//! Each address has a version. An admin assigns it in any version, and the highest counts. After
+//! that its owner passes it on in the next version, and so forth. If an owner has signed one
+//! version twice, the delegation that arrived first counts until an admin confirms one.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use weave_types::name::PeerName;
 
 use crate::space::span;
 
-/// Members cannot give further parts to a host that has this many. Otherwise a member could fragment the table.
+/// Members cannot give further parts to a host that has this many. Otherwise a member could
+/// fragment the table.
 pub(crate) const MAX_PARTS_FROM_MEMBERS: usize = 512;
 /// Size of the table from which only admins can split parts.
 pub(crate) const MAX_PARTS: usize = 1 << 15;
@@ -55,9 +56,10 @@ impl From<Assignment> for Fields {
     }
 }
 
-/// Authority of a delegation's signer. Of two equal assignments, the one with more authority counts.
+/// Authority of a delegation's signer. Of two equal assignments, the one with more authority
+/// counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Signer {
+pub(super) enum DelegationSigner {
     /// Member with this name, who can pass on only what it owns.
     Member(PeerName),
     /// Admin that was revoked after it had signed.
@@ -70,13 +72,13 @@ pub(super) struct Delegation<'a> {
     pub(super) key: u64,
     /// Number that grows with each delegation that arrives on this host.
     pub(super) arrival: u64,
-    pub(super) signer: Signer,
+    pub(super) signer: DelegationSigner,
     pub(super) assignments: &'a [Assignment],
 }
 
 /// Assignment in force.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Part {
+pub(crate) struct OwnershipPart {
     pub(crate) assignment: Assignment,
     /// Key of its delegation.
     pub(super) source: u64,
@@ -86,14 +88,14 @@ pub(crate) struct Part {
 
 /// Disjoint parts by their first address. There are gaps until all delegations have arrived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Table(BTreeMap<Address, Part>);
+pub(crate) struct OwnershipTable(BTreeMap<Address, OwnershipPart>);
 
-impl Table {
+impl OwnershipTable {
     /// Returns what the admins have assigned. The order of the delegations does not matter.
     pub(super) fn of_admins(delegations: &[Delegation<'_>]) -> Self {
         let by_admins = delegations
             .iter()
-            .filter(|delegation| !matches!(delegation.signer, Signer::Member(_)));
+            .filter(|delegation| !matches!(delegation.signer, DelegationSigner::Member(_)));
         let mut all: Vec<_> = by_admins
             .flat_map(|delegation| {
                 delegation
@@ -121,8 +123,8 @@ impl Table {
         table
     }
 
-    /// Applies what members have passed on. `is_listed` tells whether the roster has a host, and `is_admin` whether as an
-    /// admin.
+    /// Applies what members have passed on. `is_listed` tells whether the roster has a host, and
+    /// `is_admin` whether as an admin.
     pub(super) fn follow_members(
         &mut self,
         delegations: &[Delegation<'_>],
@@ -131,7 +133,7 @@ impl Table {
     ) {
         let by_members = delegations
             .iter()
-            .filter(|delegation| matches!(delegation.signer, Signer::Member(_)));
+            .filter(|delegation| matches!(delegation.signer, DelegationSigner::Member(_)));
         let mut all: Vec<_> = by_members
             .flat_map(|delegation| {
                 delegation
@@ -160,7 +162,7 @@ impl Table {
             let predecessors: Vec<_> = self
                 .within(next.range)
                 .filter(|part| {
-                    Signer::Member(part.owner) == delegation.signer
+                    DelegationSigner::Member(part.owner) == delegation.signer
                         && part.version.checked_add(1) == Some(next.version)
                 })
                 .collect();
@@ -183,10 +185,10 @@ impl Table {
         self.split(end);
         self.0.extract_if(start..end, |_, _| true).for_each(drop);
 
-        let part = Part {
+        let part = OwnershipPart {
             assignment,
             source: delegation.key,
-            is_confirmed: delegation.signer == Signer::Admin,
+            is_confirmed: delegation.signer == DelegationSigner::Admin,
         };
         self.0.insert(start, part);
     }
@@ -204,7 +206,7 @@ impl Table {
     }
 
     /// Returns all parts, ascending.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = &Part> {
+    pub(crate) fn parts(&self) -> impl Iterator<Item = &OwnershipPart> {
         self.0.values()
     }
 
@@ -245,7 +247,8 @@ impl Table {
         gaps
     }
 
-    /// Returns whether all addresses of an assignment have reached its version, so that it can never count again.
+    /// Returns whether all addresses of an assignment have reached its version, so that it can
+    /// never count again.
     pub(super) fn supersedes(&self, old: &Assignment) -> bool {
         self.gaps(old.range).is_empty()
             && self
@@ -265,8 +268,8 @@ mod tests {
         PeerName::from_u64(number).unwrap()
     }
 
-    /// Takes signer, first address, size, owner and version of each delegation in the order of arrival. Returns the owners of
-    /// the addresses 0 to 7.
+    /// Takes signer, first address, size, owner and version of each delegation in the order of
+    /// arrival. Returns the owners of the addresses 0 to 7.
     fn owners(signed: &[(u64, u32, u32, u64, u64)]) -> String {
         let assignments = Vec::from_iter(signed.iter().map(|&(_, start, size, owner, version)| {
             [Assignment::from((start, size, peer(owner), version, None))]
@@ -276,14 +279,14 @@ mod tests {
                 key: arrival,
                 arrival,
                 signer: if one.0 == ADMIN {
-                    Signer::Admin
+                    DelegationSigner::Admin
                 } else {
-                    Signer::Member(peer(one.0))
+                    DelegationSigner::Member(peer(one.0))
                 },
                 assignments,
             },
         ));
-        let mut table = Table::of_admins(&delegations);
+        let mut table = OwnershipTable::of_admins(&delegations);
         table.follow_members(
             &delegations,
             |host| host < peer(9),

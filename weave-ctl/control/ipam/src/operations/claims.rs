@@ -8,16 +8,17 @@ use weave_types::Now;
 use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
 
-use super::{ANONYMOUS, Claim, ClaimOptions, IpamError, Reply, RequestId};
+use super::{ANONYMOUS, AddressClaim, ClaimOptions, IpamError, IpamReply, RequestId};
 use crate::allocator::Allocator;
-use crate::message::Unicast;
+use crate::message::IpamUnicast;
 use crate::space::single;
 
 /// Number of retries before a claim fails if its address belongs to an unreachable peer.
 const MAX_CLAIM_TRIES: u32 = 5;
 
 impl Allocator {
-    /// Assigns the address `cidr` to `id`. The request stays pending until the owner of the address is known.
+    /// Assigns the address `cidr` to `id`. The request stays pending until the owner of the address
+    /// is known.
     pub fn claim(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -27,7 +28,7 @@ impl Allocator {
         options: ClaimOptions,
     ) {
         if self.admit(request) {
-            let claim = Claim {
+            let claim = AddressClaim {
                 request,
                 id: id.to_owned(),
                 cidr,
@@ -40,17 +41,17 @@ impl Allocator {
         self.finish();
     }
 
-    pub(super) fn attempt_claim(&mut self, out: &mut dyn ChannelContext, mut claim: Claim) {
+    pub(super) fn attempt_claim(&mut self, out: &mut dyn ChannelContext, mut claim: AddressClaim) {
         match self.try_claim(out, &mut claim) {
             Some(result) => self.answer_claim(&mut claim, result),
             None => self.pending.claims.push(claim),
         }
     }
 
-    fn answer_claim(&mut self, claim: &mut Claim, result: Result<(), IpamError>) {
+    fn answer_claim(&mut self, claim: &mut AddressClaim, result: Result<(), IpamError>) {
         if !claim.answered {
             claim.answered = true;
-            let reply = result.map_or_else(Reply::Failed, |()| Reply::Done);
+            let reply = result.map_or_else(IpamReply::Failed, |()| IpamReply::Done);
             self.outbox.reply(claim.request, reply);
         } else if let Err(error) = result {
             warn!(%error, owner = %claim.id, "cannot claim an address");
@@ -60,7 +61,7 @@ impl Allocator {
     fn try_claim(
         &mut self,
         out: &mut dyn ChannelContext,
-        claim: &mut Claim,
+        claim: &mut AddressClaim,
     ) -> Option<Result<(), IpamError>> {
         claim.tries = claim.tries.saturating_add(1);
         let owner = self.owned.owner(claim.cidr.addr);
@@ -108,7 +109,7 @@ impl Allocator {
         }
 
         let reason = self
-            .send(out, owner, &Unicast::SpaceRequest(single(addr)))
+            .send(out, owner, &IpamUnicast::SpaceRequest(single(addr)))
             .err()?;
         if claim.options.no_error_on_unknown {
             self.answer_claim(claim, Ok(()));
@@ -119,7 +120,7 @@ impl Allocator {
             .then(|| Err(self.other_peer_error(claim.cidr, owner, Some(&reason.to_string()))))
     }
 
-    fn claim_outside_range(&mut self, claim: &Claim) -> Result<(), IpamError> {
+    fn claim_outside_range(&mut self, claim: &AddressClaim) -> Result<(), IpamError> {
         let id = &claim.id;
         let cidr = claim.cidr;
         let Some(owner) = self.owned.owner(cidr.addr).map(str::to_owned) else {
@@ -139,7 +140,7 @@ impl Allocator {
         Ok(())
     }
 
-    fn claim_local(&mut self, claim: &Claim) -> Result<(), IpamError> {
+    fn claim_local(&mut self, claim: &AddressClaim) -> Result<(), IpamError> {
         let id = &claim.id;
         let cidr = claim.cidr;
         let Some(owner) = self.owned.owner(cidr.addr) else {
@@ -169,8 +170,8 @@ impl Allocator {
         IpamError::OtherPeer(cidr, owner, details)
     }
 
-    /// Fails the claims for `range` after a refusal by the peer `from`. Only a refusal for exactly the
-    /// claimed address, by its owner, is final.
+    /// Fails the claims for `range` after a refusal by the peer `from`. Only a refusal for exactly
+    /// the claimed address, by its owner, is final.
     pub(crate) fn on_space_denied(&mut self, now: Now, from: PeerName, range: Range) {
         if range.size() == 1 && self.ring.owner(range.start) == Some(from) {
             self.on_recovery_refused(now, from, range.start);

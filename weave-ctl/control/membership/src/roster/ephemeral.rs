@@ -1,6 +1,7 @@
 //! Admissions of ephemeral hosts, which leave the roster without a trace (wire.md 13.7).
 //!
-//! An admin numbers these admissions. One record of its own, which each later one replaces, says which numbers have expired.
+//! An admin numbers these admissions. One record of its own, which each later one replaces, says
+//! which numbers have expired.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,11 +10,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Applicant, Fingerprint, Host, PublicKey, Roster, SignedStatement, Statement};
+use super::{
+    Applicant, Fingerprint, PublicKey, Roster, RosterHost, RosterStatement, SignedStatement,
+};
 
 /// Terms on which an ephemeral host is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Terms {
+pub struct LeaseTerms {
     /// Number of the admission among those of its signer.
     pub serial: u64,
     /// Absence after which the host is removed, in seconds.
@@ -23,7 +26,7 @@ pub struct Terms {
 /// Admission of an ephemeral host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease {
-    pub terms: Terms,
+    pub terms: LeaseTerms,
     /// Admin that has signed it.
     pub lessor: PublicKey,
 }
@@ -38,7 +41,7 @@ impl Lease {
 
 impl SignedStatement {
     pub(super) fn lease(&self) -> Option<Lease> {
-        let Statement::Admit {
+        let RosterStatement::Admit {
             ephemeral,
             admin: false,
             ..
@@ -55,12 +58,13 @@ impl SignedStatement {
 
     /// Returns whether the record will be dropped, so that no other may refer to it.
     pub(super) fn is_transient(&self) -> bool {
-        self.lease().is_some() || matches!(self.statement, Statement::Expire { .. })
+        self.lease().is_some() || matches!(self.statement, RosterStatement::Expire { .. })
     }
 
-    /// Returns a value that is greater for a later expiry of the same admin; `None` for other records.
+    /// Returns a value that is greater for a later expiry of the same admin; `None` for other
+    /// records.
     fn expiry_rank(&self) -> Option<impl Ord + use<>> {
-        let Statement::Expire { below, except } = &self.statement else {
+        let RosterStatement::Expire { below, except } = &self.statement else {
             return None;
         };
         Some((*below, Reverse(except.len()), self.digest))
@@ -68,9 +72,9 @@ impl SignedStatement {
 }
 
 /// Latest expiry of each admin.
-struct Expiries<'a>(BTreeMap<PublicKey, &'a SignedStatement>);
+struct LatestExpiries<'a>(BTreeMap<PublicKey, &'a SignedStatement>);
 
-impl<'a> Expiries<'a> {
+impl<'a> LatestExpiries<'a> {
     fn among(records: impl Iterator<Item = &'a Arc<SignedStatement>>) -> Self {
         let mut latest = BTreeMap::<_, &SignedStatement>::new();
         for record in records.filter(|record| record.expiry_rank().is_some()) {
@@ -89,7 +93,7 @@ impl<'a> Expiries<'a> {
         };
 
         match (&latest.statement, record.lease()) {
-            (Statement::Expire { below, except }, Some(Lease { terms, .. })) => {
+            (RosterStatement::Expire { below, except }, Some(Lease { terms, .. })) => {
                 terms.serial < *below && !except.contains(&terms.serial)
             }
             _ => record.expiry_rank().is_some() && record.digest != latest.digest,
@@ -99,7 +103,7 @@ impl<'a> Expiries<'a> {
 
 /// Removes the admissions that have expired, and the expiries that later ones replace.
 pub(super) fn drop_obsolete(records: &mut Vec<&Arc<SignedStatement>>) {
-    let expiries = Expiries::among(records.clone().into_iter());
+    let expiries = LatestExpiries::among(records.clone().into_iter());
     records.retain(|record| !expiries.is_obsolete(record));
 }
 
@@ -113,7 +117,7 @@ impl Roster {
 
     /// Returns the lessor of a host, if that is ephemeral.
     #[must_use]
-    pub fn lessor_of(&self, host: &Host) -> Option<&Host> {
+    pub fn lessor_of(&self, host: &RosterHost) -> Option<&RosterHost> {
         self.hosts.get(&host.lease?.lessor)
     }
 
@@ -122,7 +126,7 @@ impl Roster {
     pub fn next_serial(&self, admin: PublicKey) -> u64 {
         let signed = self.records.values().filter(|record| record.by == admin);
         let next = signed.filter_map(|record| match record.statement {
-            Statement::Expire { below, .. } => Some(below),
+            RosterStatement::Expire { below, .. } => Some(below),
             _ => Some(record.lease()?.terms.serial.saturating_add(1)),
         });
         next.max().unwrap_or_default()
@@ -130,32 +134,33 @@ impl Roster {
 
     /// Returns the statement by which an admin removes these of its ephemeral hosts.
     #[must_use]
-    pub fn expiry(&self, admin: PublicKey, keys: &[PublicKey]) -> Statement {
+    pub fn expiry(&self, admin: PublicKey, keys: &[PublicKey]) -> RosterStatement {
         let keys: BTreeSet<_> = keys.iter().collect();
         let leases = self.records.values().filter(|record| {
-record.by == admin && matches!(&record.statement, Statement::Admit { key, .. } if !keys.contains(key))
+record.by == admin && matches!(&record.statement, RosterStatement::Admit { key, .. } if !keys.contains(key))
 }).filter_map(|record| record.lease());
 
-        Statement::Expire {
+        RosterStatement::Expire {
             below: self.next_serial(admin),
             except: leases.map(|lease| lease.terms.serial).collect(),
         }
     }
 
-    /// Finds the expired admission of a key among the lines that its host presents. Returns the lessor, the ID of the token
-    /// and the names of the host.
+    /// Finds the expired admission of a key among the lines that its host presents. Returns the
+    /// lessor, the ID of the token and the names of the host.
     #[must_use]
     pub fn expired_admission(
         &self,
         host_key: PublicKey,
         chain: &[String],
     ) -> Option<(PublicKey, Fingerprint, Applicant)> {
-        let expiries = Expiries::among(self.records.values());
+        let expiries = LatestExpiries::among(self.records.values());
 
-        // Decode only the first line, which is the host's own admission, to limit the work that a stranger can cause.
+        // Decode only the first line, which is the host's own admission, to limit the work that a
+        // stranger can cause.
         let record = SignedStatement::decode(chain.first()?)?;
         match &record.statement {
-            Statement::Admit {
+            RosterStatement::Admit {
                 key, host, token, ..
             } if *key == host_key && expiries.is_obsolete(&record) => {
                 Some((record.by, (*token)?, host.clone()))

@@ -4,15 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{
-    Applicant, Host, PublicKey, Revocations, Role, Roster, SignedStatement, Statement, ephemeral,
-    gossip_key,
+    Applicant, HostRole, PublicKey, Revocations, Roster, RosterHost, RosterStatement,
+    SignedStatement, ephemeral, gossip_key,
 };
 
-/// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open count.
+/// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open
+/// count.
 const MAX_ROUNDS: usize = 16;
 
 impl Roster {
-    /// Returns the records that count if these revocations do, each after the admission of its signer.
+    /// Returns the records that count if these revocations do, each after the admission of its
+    /// signer.
     pub(super) fn counting<'a>(
         root: PublicKey,
         records: &'a [Arc<SignedStatement>],
@@ -47,8 +49,8 @@ impl Roster {
         Revocations::among(Self::counting(root, records, others))
     }
 
-    /// Returns the revocations that surely count, and those that may: they differ if admins have revoked each other. This
-    /// is the alternating fixpoint of Van Gelder (1989).
+    /// Returns the revocations that surely count, and those that may: they differ if admins have
+    /// revoked each other. This is the alternating fixpoint of Van Gelder (1989).
     pub(super) fn resolve(
         root: PublicKey,
         records: &[Arc<SignedStatement>],
@@ -73,12 +75,13 @@ impl Roster {
         ephemeral::drop_obsolete(&mut rooted);
         let records: BTreeMap<_, _> = rooted
             .into_iter()
-            .filter(|record| record.statement != Statement::Create || record.by == root)
+            .filter(|record| record.statement != RosterStatement::Create || record.by == root)
             .map(|record| (gossip_key(&record.line), Arc::clone(record)))
             .collect();
         let sorted: Vec<_> = records.values().cloned().collect();
 
-        // Apply every revocation that may count, so that admins who have revoked each other are all excluded.
+        // Apply every revocation that may count, so that admins who have revoked each other are all
+        // excluded.
         let (sure, revocations) = Self::resolve(root, &sorted);
         let valid: Vec<_> = Self::counting(root, &sorted, &revocations)
             .into_iter()
@@ -92,7 +95,7 @@ impl Roster {
         for (position, record) in valid.iter().chain(sorted.iter()).enumerate() {
             let counts = position < valid.len();
             match &record.statement {
-                Statement::Admit {
+                RosterStatement::Admit {
                     key,
                     host,
                     admin,
@@ -100,14 +103,14 @@ impl Roster {
                     ..
                 } => {
                     let role = match (counts, admin) {
-                        _ if revocations.of.contains_key(key) => Role::Revoked,
-                        (true, true) => Role::Admin,
-                        (true, false) => Role::Member,
-                        (false, _) => Role::Void,
+                        _ if revocations.of.contains_key(key) => HostRole::Revoked,
+                        (true, true) => HostRole::Admin,
+                        (true, false) => HostRole::Member,
+                        (false, _) => HostRole::Void,
                     };
                     let Applicant { name, nickname } = host.clone();
                     let lease = record.lease();
-                    let host = hosts.entry(*key).or_insert(Host {
+                    let host = hosts.entry(*key).or_insert(RosterHost {
                         name,
                         nickname,
                         role,
@@ -117,25 +120,26 @@ impl Roster {
                     host.lease = host.lease.max(lease);
                     host.role = host.role.max(role);
                 }
-                // Nothing opens a cluster again, not even the revocation of the admin who has locked it.
-                Statement::Lock { keeps } => {
+                // Nothing opens a cluster again, not even the revocation of the admin who has
+                // locked it.
+                RosterStatement::Lock { keeps } => {
                     is_locked = true;
                     if counts {
                         kept_at_lock.extend(keeps.iter());
                     }
                 }
-                Statement::Grant {
+                RosterStatement::Grant {
                     key,
                     serial,
                     change,
                 } if counts => {
                     changes.insert((*key, *serial, record.digest), change);
                 }
-                Statement::Create
-                | Statement::Grant { .. }
-                | Statement::Expire { .. }
-                | Statement::Revoke { .. }
-                | Statement::Seen { .. } => {}
+                RosterStatement::Create
+                | RosterStatement::Grant { .. }
+                | RosterStatement::Expire { .. }
+                | RosterStatement::Revoke { .. }
+                | RosterStatement::Seen { .. } => {}
             }
         }
 

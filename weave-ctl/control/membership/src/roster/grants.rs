@@ -7,9 +7,10 @@ use weave_types::address::IpNetwork;
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 
-use super::{Host, PublicKey, Role, Roster, Statement};
+use super::{HostRole, PublicKey, Roster, RosterHost, RosterStatement};
 
-/// Scope and grants of a host. By default it may run any project, and use only its own part of the allocation range.
+/// Scope and grants of a host. By default it may run any project, and use only its own part of the
+/// allocation range.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Grants {
@@ -30,10 +31,11 @@ pub struct Grants {
     pub has_no_quota: bool,
 }
 
-/// Change of [`Grants`]. It names only what differs, so that it undoes nothing that another admin has changed meanwhile.
+/// Change of [`Grants`]. It names only what differs, so that it undoes nothing that another admin
+/// has changed meanwhile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Change {
+pub struct GrantsChange {
     /// New projects; `None` if they stay.
     #[serde(skip_serializing_if = "Option::is_none")]
     scope: Option<BTreeSet<String>>,
@@ -43,7 +45,7 @@ pub struct Change {
     remove: Grants,
 }
 
-impl Change {
+impl GrantsChange {
     /// Returns whether the change adds a grant, or lifts the scope.
     pub(super) fn gives_rights(&self) -> bool {
         !self.add.is_default() || self.scope.as_ref().is_some_and(BTreeSet::is_empty)
@@ -67,7 +69,7 @@ impl Grants {
     }
 
     /// Applies a change.
-    pub(super) fn apply(&mut self, Change { scope, add, remove }: &Change) {
+    pub(super) fn apply(&mut self, GrantsChange { scope, add, remove }: &GrantsChange) {
         let projects = scope.as_ref().unwrap_or(&self.projects).clone();
         *self = Self {
             projects,
@@ -81,11 +83,12 @@ impl Grants {
     }
 }
 
-impl Host {
-    /// Returns whether the host is limited to some projects. An admin never is, as it could lift the limit.
+impl RosterHost {
+    /// Returns whether the host is limited to some projects. An admin never is, as it could lift
+    /// the limit.
     #[must_use]
     pub fn has_scope(&self) -> bool {
-        self.role != Role::Admin && !self.grants.projects.is_empty()
+        self.role != HostRole::Admin && !self.grants.projects.is_empty()
     }
 
     /// Returns whether the host may run a project, or another namespace of network policy.
@@ -94,8 +97,9 @@ impl Host {
         !self.has_scope() || self.grants.projects.contains(project)
     }
 
-    /// Returns whether the host may use a named network. A project has the networks `PROJECT` and `PROJECT_NAME`, as Compose
-    /// calls them. `NAME` has no underscore: `shop_eu_db` may belong to another project than `shop`.
+    /// Returns whether the host may use a named network. A project has the networks `PROJECT` and
+    /// `PROJECT_NAME`, as Compose calls them. `NAME` has no underscore: `shop_eu_db` may belong to
+    /// another project than `shop`.
     #[must_use]
     pub fn may_use_network(&self, name: &str) -> bool {
         let project = name.rsplit_once('_').map(|(project, _)| project);
@@ -104,26 +108,26 @@ impl Host {
             || self.grants.networks.contains(name)
     }
 
-    /// Returns whether the host is trusted with a name that could also be one of the Internet. `name` is in lower case, and has
-    /// no final dot.
+    /// Returns whether the host is trusted with a name that could also be one of the Internet.
+    /// `name` is in lower case, and has no final dot.
     #[must_use]
     pub fn may_shadow(&self, name: &str) -> bool {
         let mut domains = self.grants.domains.iter();
-        self.role == Role::Admin
+        self.role == HostRole::Admin
             || domains.any(|domain| name == domain || strip_domain(name, domain).is_some())
     }
 
     /// Returns whether the host may own no more than half of a subnet.
     #[must_use]
     pub fn has_quota(&self) -> bool {
-        self.role != Role::Admin && !self.grants.has_no_quota
+        self.role != HostRole::Admin && !self.grants.has_no_quota
     }
 }
 
 impl Roster {
     /// Returns the members that have a scope, by peer name.
     #[must_use]
-    pub fn scoped_members(&self) -> BTreeMap<PeerName, &Host> {
+    pub fn scoped_members(&self) -> BTreeMap<PeerName, &RosterHost> {
         let scoped = self
             .hosts()
             .values()
@@ -133,12 +137,12 @@ impl Roster {
 
     /// Returns the statement that gives a host this scope and these grants.
     #[must_use]
-    pub fn grant(&self, key: PublicKey, new: &Grants) -> Statement {
+    pub fn grant(&self, key: PublicKey, new: &Grants) -> RosterStatement {
         let serials = self
             .valid
             .iter()
             .filter_map(|record| match record.statement {
-                Statement::Grant {
+                RosterStatement::Grant {
                     key: other, serial, ..
                 } if other == key => Some(serial),
                 _ => None,
@@ -150,13 +154,13 @@ impl Roster {
             .get(&key)
             .map(|host| host.grants.clone())
             .unwrap_or_default();
-        let change = Change {
+        let change = GrantsChange {
             scope: (new.projects != old.projects).then(|| new.projects.clone()),
             add: new.without(&old),
             remove: old.without(new),
         };
 
-        Statement::Grant {
+        RosterStatement::Grant {
             key,
             serial,
             change,
@@ -167,7 +171,7 @@ impl Roster {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::super::{Applicant, Hex, Purpose, SecretKey};
+    use super::super::{Applicant, Hex, SecretKey, SignaturePurpose};
     use super::*;
 
     #[test]
@@ -177,12 +181,15 @@ mod tests {
             name: PeerName::from_u64(number).unwrap(),
             nickname: format!("host{number}"),
         };
-        let add = |roster: &Roster, statement: Statement| {
-            let line = admin.sign(Purpose::Roster, &statement);
+        let add = |roster: &Roster, statement: RosterStatement| {
+            let line = admin.sign(SignaturePurpose::Roster, &statement);
             roster.with([line.as_str()].into_iter()).unwrap()
         };
         let created = Roster::create(&recovery, (admin.public(), host(1))).unwrap();
-        let before = add(&created, Statement::admit_member(member.public(), host(2)));
+        let before = add(
+            &created,
+            RosterStatement::admit_member(member.public(), host(2)),
+        );
         let limited = Grants {
             projects: ["shop".to_owned()].into(),
             ..Grants::default()

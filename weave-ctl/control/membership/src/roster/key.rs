@@ -81,7 +81,7 @@ impl<'de, const N: usize> Deserialize<'de> for Hex<N> {
 
 /// Purpose of a signature. It is signed too, so that no signature is valid for another purpose.
 #[derive(Debug, Clone, Copy)]
-pub enum Purpose {
+pub enum SignaturePurpose {
     /// Record of the roster.
     Roster,
     /// Record of network policy.
@@ -98,7 +98,7 @@ pub enum Purpose {
     Addresses,
 }
 
-impl Purpose {
+impl SignaturePurpose {
     fn message(self, signed: &str) -> String {
         let name = match self {
             Self::Roster => "roster",
@@ -113,7 +113,8 @@ impl Purpose {
         format!("weave {name}\n{signed}")
     }
 
-    /// Returns the key that has signed a line for this purpose; `None` if it has no valid signature.
+    /// Returns the key that has signed a line for this purpose; `None` if it has no valid
+    /// signature.
     #[must_use]
     pub fn signer(self, line: &str) -> Option<PublicKey> {
         let (signed, signature) = line.strip_suffix("\"}")?.rsplit_once(SIGNATURE)?;
@@ -185,10 +186,10 @@ impl SecretKey {
         self.public
     }
 
-    /// Encodes a value as one line of JSON, with the further members `by` and `signature`. The value must be a structure
-    /// with at least one field.
+    /// Encodes a value as one line of JSON, with the further members `by` and `signature`. The
+    /// value must be a structure with at least one field.
     #[must_use]
-    pub fn sign(&self, purpose: Purpose, value: &impl Serialize) -> String {
+    pub fn sign(&self, purpose: SignaturePurpose, value: &impl Serialize) -> String {
         let mut signed = serde_json::to_string(value).unwrap_or_default();
         signed.pop();
         signed += &format!("{SIGNER}{}\"", self.public);

@@ -1,7 +1,9 @@
-//! The roster of a cluster with host keys: the signed records that admit and revoke hosts, and who is a member because of
-//! them (wire.md 13). The result depends on the set of records alone, not on their order or on any clock.
+//! The roster of a cluster with host keys: the signed records that admit and revoke hosts, and who
+//! is a member because of them (wire.md 13). The result depends on the set of records alone, not on
+//! their order or on any clock.
 //!
-//! A `Statement` is the content of one record. `Roster` holds the records and the resulting `Host` of each key, and `Credentials` adds this host's own key and invitations.
+//! A `RosterStatement` is the content of one record. `Roster` holds the records and the resulting
+//! `RosterHost` of each key, and `Credentials` adds this host's own key and invitations.
 
 mod ephemeral;
 mod evaluation;
@@ -17,20 +19,21 @@ pub mod token;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use ephemeral::{Lease, Terms};
+pub use ephemeral::{Lease, LeaseTerms};
 pub use grants::Grants;
-pub use key::{Digest, Fingerprint, Hex, PublicKey, Purpose, SecretKey};
+pub use key::{Digest, Fingerprint, Hex, PublicKey, SecretKey, SignaturePurpose};
 use serde::{Deserialize, Serialize};
 use weave_types::name::PeerName;
 
-pub use refusal::Refusal;
+pub use refusal::AdmissionRefusal;
 use weave_mesh::peers::MAX_NICKNAME;
 use weave_mesh::record_set::Keys;
 
-/// Room for records, in bytes: about 20,000 admissions. Only the recovery key can add more. Records that have no effect are
-/// dropped when a quarter is used.
+/// Room for records, in bytes: about 20,000 admissions. Only the recovery key can add more. Records
+/// that have no effect are dropped when a quarter is used.
 const ROOM: usize = 8 << 20;
-/// Size of the roster from which admins confirm no records, and of one admin's records from which these count as a flood.
+/// Size of the roster from which admins confirm no records, and of one admin's records from which
+/// these count as a flood.
 const PLENTY: usize = ROOM / 8;
 /// Maximum size of the revocations that a handshake presents, in bytes.
 const MAX_ROOT_REVOCATIONS: usize = 32 << 10;
@@ -47,7 +50,7 @@ pub struct Applicant {
 /// Content of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
-pub enum Statement {
+pub enum RosterStatement {
     /// Its signer is the recovery key of a new cluster.
     #[serde(rename = "found")]
     Create,
@@ -60,7 +63,7 @@ pub enum Statement {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         token: Option<Fingerprint>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        ephemeral: Option<Terms>,
+        ephemeral: Option<LeaseTerms>,
         #[serde(default, skip_serializing_if = "Grants::is_default")]
         grants: Grants,
     },
@@ -68,23 +71,25 @@ pub enum Statement {
     Grant {
         key: PublicKey,
         serial: u64,
-        change: grants::Change,
+        change: grants::GrantsChange,
     },
-    /// Removes the signer's admissions of ephemeral hosts with numbers below `below`, unless they are in `except`.
+    /// Removes the signer's admissions of ephemeral hosts with numbers below `below`, unless they
+    /// are in `except`.
     Expire { below: u64, except: BTreeSet<u64> },
-    /// Confirms records of other admins. Each revocation by the signer keeps them, so an admin that is taken over cannot undo
-    /// what it has accepted before.
+    /// Confirms records of other admins. Each revocation by the signer keeps them, so an admin that
+    /// is taken over cannot undo what it has accepted before.
     Seen { lines: BTreeSet<Digest> },
     /// Excludes a key. Of the lines that it has signed, only those in `keeps` still count.
     Revoke {
         key: PublicKey,
         keeps: BTreeSet<Digest>,
     },
-    /// Disables the password. `keeps` are the records of network policy that count without an authorised signature.
+    /// Disables the password. `keeps` are the records of network policy that count without an
+    /// authorised signature.
     Lock { keeps: BTreeSet<Digest> },
 }
 
-impl Statement {
+impl RosterStatement {
     fn gives_rights(&self) -> bool {
         match self {
             Self::Admit { .. } => true,
@@ -134,21 +139,22 @@ struct SignedStatement {
     line: String,
     digest: Digest,
     by: PublicKey,
-    statement: Statement,
+    statement: RosterStatement,
 }
 
 impl SignedStatement {
     fn decode(line: &str) -> Option<Self> {
-        let by = Purpose::Roster.signer(line)?;
-        let statement: Statement = serde_json::from_str(line).ok()?;
+        let by = SignaturePurpose::Roster.signer(line)?;
+        let statement: RosterStatement = serde_json::from_str(line).ok()?;
 
-        // A field of a later version may be a limit, without which the record would allow more than its signer meant.
+        // A field of a later version may be a limit, without which the record would allow more than
+        // its signer meant.
         if statement.gives_rights() && !statement.is_all_of(line) {
             return None;
         }
 
         if line.contains('\n')
-            || matches!(&statement, Statement::Admit { host, .. } if is_unprintable(&host.nickname))
+            || matches!(&statement, RosterStatement::Admit { host, .. } if is_unprintable(&host.nickname))
         {
             return None;
         }
@@ -163,17 +169,17 @@ impl SignedStatement {
 
     /// Returns whether this record admits `wanted`, and does so as an admin if `as_admin` is set.
     fn admits(&self, wanted: PublicKey, as_admin: bool) -> bool {
-        matches!(self.statement, Statement::Admit { key, admin, .. } if key == wanted && (admin || !as_admin))
+        matches!(self.statement, RosterStatement::Admit { key, admin, .. } if key == wanted && (admin || !as_admin))
     }
 
     /// Returns whether this is a revocation that lets `line` stay in force.
     fn keeps(&self, line: Digest) -> bool {
-        matches!(&self.statement, Statement::Revoke { keeps, .. } if keeps.contains(&line))
+        matches!(&self.statement, RosterStatement::Revoke { keeps, .. } if keeps.contains(&line))
     }
 
     fn admits_admin(&self) -> Option<PublicKey> {
         match self.statement {
-            Statement::Admit {
+            RosterStatement::Admit {
                 key, admin: true, ..
             } => Some(key),
             _ => None,
@@ -197,7 +203,7 @@ fn gossip_key(line: &str) -> u64 {
 
 /// Role of a host that was admitted at some time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
+pub enum HostRole {
     /// Its admission does not count, because the admin who signed it was revoked.
     Void,
     Member,
@@ -208,20 +214,20 @@ pub enum Role {
 
 /// Host that was admitted at some time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Host {
+pub struct RosterHost {
     pub name: PeerName,
     pub nickname: String,
-    pub role: Role,
+    pub role: HostRole,
     /// `None` for a permanent host.
     pub lease: Option<Lease>,
     pub grants: Grants,
 }
 
-impl Host {
+impl RosterHost {
     /// Returns whether the host belongs to the cluster, as a member or an admin.
     #[must_use]
     pub fn is_member(&self) -> bool {
-        matches!(self.role, Role::Member | Role::Admin)
+        matches!(self.role, HostRole::Member | HostRole::Admin)
     }
 }
 
@@ -239,10 +245,10 @@ impl Revocations {
         let mut all = Self::default();
         for record in records {
             match &record.statement {
-                Statement::Revoke { key, .. } => {
+                RosterStatement::Revoke { key, .. } => {
                     all.of.entry(*key).or_default().push(Arc::clone(record))
                 }
-                Statement::Seen { lines } => {
+                RosterStatement::Seen { lines } => {
                     all.seen.extend(lines.iter().map(|line| (record.by, *line)))
                 }
                 _ => {}
@@ -275,7 +281,7 @@ pub struct Roster {
     valid: Vec<Arc<SignedStatement>>,
     /// Hosts whose admission as an admin counts, also revoked ones.
     admins: BTreeSet<PublicKey>,
-    hosts: BTreeMap<PublicKey, Host>,
+    hosts: BTreeMap<PublicKey, RosterHost>,
     is_locked: bool,
     /// Records of network policy that count although no admin has signed them.
     kept_at_lock: BTreeSet<Digest>,
@@ -301,11 +307,12 @@ impl TryFrom<Vec<String>> for Roster {
 }
 
 impl Roster {
-    /// Creates the roster of a locked cluster, with one admin. Returns `None` if the admin's nickname is invalid.
+    /// Creates the roster of a locked cluster, with one admin. Returns `None` if the admin's
+    /// nickname is invalid.
     #[must_use]
     pub fn create(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
         let keeps = BTreeSet::new();
-        Self::create_with(recovery, admin, Some(Statement::Lock { keeps }))
+        Self::create_with(recovery, admin, Some(RosterStatement::Lock { keeps }))
     }
 
     /// Like [`Self::create`], for a running cluster whose other hosts have no keys yet.
@@ -317,13 +324,16 @@ impl Roster {
     fn create_with(
         recovery: &SecretKey,
         (key, host): (PublicKey, Applicant),
-        lock: Option<Statement>,
+        lock: Option<RosterStatement>,
     ) -> Option<Self> {
-        let mut statements = vec![Statement::Create, Statement::admit_admin(key, host)];
+        let mut statements = vec![
+            RosterStatement::Create,
+            RosterStatement::admit_admin(key, host),
+        ];
         statements.extend(lock);
         let lines: Vec<_> = statements
             .iter()
-            .map(|statement| recovery.sign(Purpose::Roster, statement))
+            .map(|statement| recovery.sign(SignaturePurpose::Roster, statement))
             .collect();
 
         Self::try_from(lines)
@@ -339,13 +349,13 @@ impl Roster {
             .collect();
         let root = records
             .iter()
-            .find(|record| record.statement == Statement::Create)?
+            .find(|record| record.statement == RosterStatement::Create)?
             .by;
         Some(Self::evaluate(root, &records))
     }
 
-    /// Returns the roster with further records; `None` if none of them is new, signed by an admin or a former one, and has
-    /// room.
+    /// Returns the roster with further records; `None` if none of them is new, signed by an admin
+    /// or a former one, and has room.
     pub fn with<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Option<Self> {
         let new: Vec<_> = lines
             .filter(|line| !self.records.contains_key(&gossip_key(line)))
@@ -353,7 +363,8 @@ impl Roster {
             .map(Arc::new)
             .collect();
 
-        // Reject records of unknown signers first, so that a stranger cannot trigger the costly evaluation below.
+        // Reject records of unknown signers first, so that a stranger cannot trigger the costly
+        // evaluation below.
         let has_known_signer = new
             .iter()
             .any(|record| record.by == self.root || self.hosts.contains_key(&record.by));
@@ -368,7 +379,8 @@ impl Roster {
                 .into_iter()
                 .cloned()
                 .collect();
-            // Measure only the records that count, so that a revocation which voids a flood of records still fits.
+            // Measure only the records that count, so that a revocation which voids a flood of
+            // records still fits.
             if size(&effective) > ROOM {
                 all.retain(|record| {
                     record.by == self.root || self.records.contains_key(&gossip_key(&record.line))
@@ -385,28 +397,35 @@ impl Roster {
         })
     }
 
-    /// Returns the roster with the admissions that another host presents, if they make its key a member; `None` if it is one
-    /// without them. Other records are ignored: the host is not trusted yet.
+    /// Returns the roster with the admissions that another host presents, if they make its key a
+    /// member; `None` if it is one without them. Other records are ignored: the host is not trusted
+    /// yet.
     ///
     /// # Errors
     /// Fails if the key is not that of a member.
-    pub fn check(&self, key: PublicKey, chain: &[String]) -> Result<Option<Self>, Refusal> {
+    pub fn check(
+        &self,
+        key: PublicKey,
+        chain: &[String],
+    ) -> Result<Option<Self>, AdmissionRefusal> {
         match self.hosts.get(&key).map(|host| host.role) {
-            Some(Role::Member | Role::Admin) => return Ok(None),
-            Some(Role::Revoked) => return Err(Refusal::Revoked),
-            Some(Role::Void) | None => {}
+            Some(HostRole::Member | HostRole::Admin) => return Ok(None),
+            Some(HostRole::Revoked) => return Err(AdmissionRefusal::Revoked),
+            Some(HostRole::Void) | None => {}
         }
 
         let presented = chain.iter().take(MAX_CHAIN).map(String::as_str);
-        let next = self.with(
-            presented
-                .filter(|line| matches!(serde_json::from_str(line), Ok(Statement::Admit { .. }))),
-        );
+        let next = self.with(presented.filter(|line| {
+            matches!(
+                serde_json::from_str(line),
+                Ok(RosterStatement::Admit { .. })
+            )
+        }));
         next.filter(|next| next.member(key).is_some())
             .map(Some)
             .ok_or_else(|| match self.expired_admission(key, chain) {
-                Some(_) => Refusal::Expired,
-                None => Refusal::NotMember,
+                Some(_) => AdmissionRefusal::Expired,
+                None => AdmissionRefusal::NotMember,
             })
     }
 
@@ -444,15 +463,16 @@ impl Roster {
         lines
     }
 
-    /// Returns the revocation of a key. It keeps what counts of the key's records, and the lines in `keeps`. Of a flood of records
-    /// it keeps only one of each kind for each host that another admin has admitted, or of which `is_met` says that it exists.
+    /// Returns the revocation of a key. It keeps what counts of the key's records, and the lines in
+    /// `keeps`. Of a flood of records it keeps only one of each kind for each host that another
+    /// admin has admitted, or of which `is_met` says that it exists.
     #[must_use]
     pub fn revocation(
         &self,
         key: PublicKey,
         mut keeps: BTreeSet<Digest>,
         is_met: impl Fn(PeerName) -> bool,
-    ) -> Statement {
+    ) -> RosterStatement {
         let counting = self
             .valid
             .iter()
@@ -466,14 +486,16 @@ impl Roster {
                 .valid
                 .iter()
                 .filter_map(|record| match record.statement {
-                    Statement::Admit { key: admitted, .. } if record.by != key => Some(admitted),
+                    RosterStatement::Admit { key: admitted, .. } if record.by != key => {
+                        Some(admitted)
+                    }
                     _ => None,
                 })
                 .collect();
 
             let mut kept = BTreeSet::new();
             for record in std::mem::take(&mut signed) {
-                let (Statement::Admit { key, .. } | Statement::Revoke { key, .. }) =
+                let (RosterStatement::Admit { key, .. } | RosterStatement::Revoke { key, .. }) =
                     &record.statement
                 else {
                     continue;
@@ -487,7 +509,7 @@ impl Roster {
                     continue;
                 }
 
-                let is_admission = matches!(record.statement, Statement::Admit { .. });
+                let is_admission = matches!(record.statement, RosterStatement::Admit { .. });
                 if kept.insert((host.name, is_admission)) {
                     signed.push(record);
                 }
@@ -495,18 +517,19 @@ impl Roster {
         }
 
         keeps.extend(signed.iter().map(|record| record.digest));
-        Statement::Revoke { key, keeps }
+        RosterStatement::Revoke { key, keeps }
     }
 
-    /// Returns an admin's confirmation of the records of other admins that it has not confirmed yet.
+    /// Returns an admin's confirmation of the records of other admins that it has not confirmed
+    /// yet.
     #[must_use]
-    pub fn confirmation(&self, admin: PublicKey) -> Option<Statement> {
+    pub fn confirmation(&self, admin: PublicKey) -> Option<RosterStatement> {
         let lines: BTreeSet<_> = self
             .valid
             .iter()
             .filter(|record| {
                 ![admin, self.root].contains(&record.by)
-                    && !matches!(record.statement, Statement::Seen { .. })
+                    && !matches!(record.statement, RosterStatement::Seen { .. })
                     && !record.is_transient()
                     && !self.revocations.seen.contains(&(admin, record.digest))
             })
@@ -514,15 +537,18 @@ impl Roster {
             .collect();
 
         (self.is_admin(admin) && !lines.is_empty() && size(self.records.values()) < PLENTY)
-            .then_some(Statement::Seen { lines })
+            .then_some(RosterStatement::Seen { lines })
     }
 
     /// Returns the hosts that were admitted with a token.
-    pub fn admitted_with(&self, id: Fingerprint) -> impl Iterator<Item = (&PublicKey, &Host)> {
+    pub fn admitted_with(
+        &self,
+        id: Fingerprint,
+    ) -> impl Iterator<Item = (&PublicKey, &RosterHost)> {
         self.records
             .values()
             .filter_map(move |record| match &record.statement {
-                Statement::Admit { key, token, .. } if *token == Some(id) => {
+                RosterStatement::Admit { key, token, .. } if *token == Some(id) => {
                     self.hosts.get_key_value(key)
                 }
                 _ => None,
@@ -531,12 +557,12 @@ impl Roster {
 
     /// Returns the other members that were admitted with the same token as a host.
     #[must_use]
-    pub fn sharing_token_with(&self, host: PublicKey) -> BTreeMap<&PublicKey, &Host> {
+    pub fn sharing_token_with(&self, host: PublicKey) -> BTreeMap<&PublicKey, &RosterHost> {
         let tokens = self
             .records
             .values()
             .filter_map(|record| match record.statement {
-                Statement::Admit { key, token, .. } if key == host => token,
+                RosterStatement::Admit { key, token, .. } if key == host => token,
                 _ => None,
             });
         let all = tokens.flat_map(|id| self.admitted_with(id));
@@ -544,31 +570,34 @@ impl Roster {
             .collect()
     }
 
-    /// Returns whether a key is out only because admins have revoked each other, so that its revoker may be the attacker.
+    /// Returns whether a key is out only because admins have revoked each other, so that its
+    /// revoker may be the attacker.
     #[must_use]
     pub fn is_contested(&self, key: PublicKey) -> bool {
         self.contested.contains(&key)
     }
 
     /// Returns the members of which a revocation is void, because its signer was revoked.
-    pub fn spared(&self) -> impl Iterator<Item = &Host> {
+    pub fn spared(&self) -> impl Iterator<Item = &RosterHost> {
         let all = Revocations::among(self.records.values()).of.into_keys();
         all.filter_map(|key| self.member(key))
     }
 
-    /// Returns whether a line was signed by an admin: by a present one, or by a revoked one before its revocation.
+    /// Returns whether a line was signed by an admin: by a present one, or by a revoked one before
+    /// its revocation.
     #[must_use]
     pub fn is_by_admin(&self, signer: PublicKey, line: Digest) -> bool {
         self.admins.contains(&signer) && self.revocations.spare(signer, line)
     }
 
-    /// Returns whether a line was signed by a member or an admin: by a present one, or by a revoked one before its revocation.
+    /// Returns whether a line was signed by a member or an admin: by a present one, or by a revoked
+    /// one before its revocation.
     #[must_use]
     pub fn is_by_member(&self, signer: PublicKey, line: Digest) -> bool {
         let is_admitted = self
             .hosts
             .get(&signer)
-            .is_some_and(|host| host.role != Role::Void);
+            .is_some_and(|host| host.role != HostRole::Void);
         is_admitted && self.revocations.spare(signer, line)
     }
 
@@ -586,13 +615,13 @@ impl Roster {
 
     /// All hosts that were ever admitted, except for ephemeral ones that have expired.
     #[must_use]
-    pub fn hosts(&self) -> &BTreeMap<PublicKey, Host> {
+    pub fn hosts(&self) -> &BTreeMap<PublicKey, RosterHost> {
         &self.hosts
     }
 
     /// Returns the host with this key, if it is a member or an admin.
     #[must_use]
-    pub fn member(&self, key: PublicKey) -> Option<&Host> {
+    pub fn member(&self, key: PublicKey) -> Option<&RosterHost> {
         self.hosts.get(&key).filter(|host| host.is_member())
     }
 
@@ -601,12 +630,14 @@ impl Roster {
     pub fn is_admin(&self, key: PublicKey) -> bool {
         self.hosts
             .get(&key)
-            .is_some_and(|host| host.role == Role::Admin)
+            .is_some_and(|host| host.role == HostRole::Admin)
     }
 
     /// Returns the members that are admins now.
-    pub fn admins(&self) -> impl Iterator<Item = &Host> {
-        self.hosts.values().filter(|host| host.role == Role::Admin)
+    pub fn admins(&self) -> impl Iterator<Item = &RosterHost> {
+        self.hosts
+            .values()
+            .filter(|host| host.role == HostRole::Admin)
     }
 
     /// Returns the peer names of the members.
@@ -662,11 +693,12 @@ impl Credentials {
 
     /// Returns this host's entry in the roster; `None` while it waits to be enrolled.
     #[must_use]
-    pub fn own(&self) -> Option<&Host> {
+    pub fn own(&self) -> Option<&RosterHost> {
         self.roster.hosts.get(&self.key.public())
     }
 
-    /// Returns whether only keys count, and no password. A host that was left out keeps its password.
+    /// Returns whether only keys count, and no password. A host that was left out keeps its
+    /// password.
     #[must_use]
     pub fn is_locked(&self) -> bool {
         self.roster.is_locked && self.own().is_some()

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Reason why a host is refused. The text is for the user of that host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "each variant is described by its text")]
-pub enum Refusal {
+pub enum AdmissionRefusal {
     #[error(
         "this host is not a member of its cluster: run 'weave reset', and 'weave join' with a token of that cluster"
     )]

@@ -1,15 +1,16 @@
-//! Proofs of revocations, for the revoked host and for hosts that gossip does not reach (wire.md 13.8).
+//! Proofs of revocations, for the revoked host and for hosts that gossip does not reach (wire.md
+//! 13.8).
 
 use data_encoding::BASE64URL_NOPAD;
 
-use super::{Digest, PublicKey, Roster, SignedStatement, Statement};
+use super::{Digest, PublicKey, Roster, RosterStatement, SignedStatement};
 
-/// Beginning of a [`Proof`] as text.
+/// Beginning of a [`RevocationProof`] as text.
 const PREFIX: &str = "WEAVE-REVOCATION-";
 
 /// Revocation, after the admissions that lead from the recovery key to its signer. It is no secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proof {
+pub struct RevocationProof {
     /// Signed lines, as they are in the roster.
     pub lines: Vec<String>,
     /// Key that is revoked.
@@ -18,21 +19,22 @@ pub struct Proof {
     pub digest: Digest,
 }
 
-/// A text is not a [`Proof`].
+/// A text is not a [`RevocationProof`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this is not a complete revocation: copy all of it from 'weave revoke', starting at {PREFIX}"
 )]
 pub struct DamagedProof;
 
-impl Proof {
+impl RevocationProof {
     /// Returns the proof as one word.
     #[must_use]
     pub fn encode(&self) -> String {
         PREFIX.to_owned() + &BASE64URL_NOPAD.encode(self.lines.join("\n").as_bytes())
     }
 
-    /// Reads the result of [`Self::encode`]. Only a roster can tell whether the signer has the right to revoke.
+    /// Reads the result of [`Self::encode`]. Only a roster can tell whether the signer has the
+    /// right to revoke.
     ///
     /// # Errors
     /// If the text is damaged, or does not end in a signed revocation.
@@ -48,7 +50,7 @@ impl Proof {
             .last()
             .and_then(SignedStatement::decode)
             .ok_or(DamagedProof)?;
-        let Statement::Revoke { key, .. } = last.statement else {
+        let RosterStatement::Revoke { key, .. } = last.statement else {
             return Err(DamagedProof);
         };
 
@@ -61,15 +63,16 @@ impl Proof {
 }
 
 impl Roster {
-    /// Returns the proof that a key is revoked. A revocation by the recovery key is preferred, as no admin can counter it.
+    /// Returns the proof that a key is revoked. A revocation by the recovery key is preferred, as
+    /// no admin can counter it.
     #[must_use]
-    pub fn proof_of_revocation(&self, key: PublicKey) -> Option<Proof> {
+    pub fn proof_of_revocation(&self, key: PublicKey) -> Option<RevocationProof> {
         let all = self.revocations.of.get(&key)?;
         let record = all.iter().min_by_key(|record| record.by != self.root)?;
         let mut lines = self.chain(record.by);
         lines.push(record.line.clone());
         let digest = record.digest;
-        Some(Proof { lines, key, digest })
+        Some(RevocationProof { lines, key, digest })
     }
 
     /// Returns whether the revocation with this digest is in force.

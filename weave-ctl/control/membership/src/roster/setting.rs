@@ -1,4 +1,5 @@
-//! Settings that all hosts of a cluster share. They are all that a token can set on a joining host (wire.md 13.4).
+//! Settings that all hosts of a cluster share. They are all that a token can set on a joining host
+//! (wire.md 13.4).
 
 use std::fmt;
 
@@ -8,7 +9,7 @@ use weave_types::trusted::TrustedSubnets;
 
 /// Shared setting with its value. As text it is `NAME=VALUE`, with the name of its launch option.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Setting {
+pub enum ClusterSetting {
     /// TCP port of the mesh.
     Port(u16),
     /// Allocation range; `None` if allocation is disabled.
@@ -20,7 +21,7 @@ pub enum Setting {
     TrustedSubnets(TrustedSubnets),
 }
 
-impl Setting {
+impl ClusterSetting {
     /// Returns `None` if no shared setting has this name, or if the value is not of its type.
     #[must_use]
     pub fn parse(name: &str, value: &str) -> Option<Self> {
@@ -63,7 +64,7 @@ impl Setting {
     }
 }
 
-impl fmt::Display for Setting {
+impl fmt::Display for ClusterSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}={}", self.name(), self.value())
     }

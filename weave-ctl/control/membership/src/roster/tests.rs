@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::token::{Invitation, Token};
+use super::token::{Invitation, JoinToken};
 use super::*;
 
 /// Number of the recovery key. Host 1 is the creator.
@@ -25,8 +25,8 @@ fn host(number: u8) -> Applicant {
 
 fn admit(by: u8, number: u8, admin: bool) -> String {
     secret(by).sign(
-        Purpose::Roster,
-        &Statement::Admit {
+        SignaturePurpose::Roster,
+        &RosterStatement::Admit {
             ephemeral: None,
             grants: Default::default(),
             key: key(number),
@@ -40,7 +40,7 @@ fn admit(by: u8, number: u8, admin: bool) -> String {
 /// Returns the revocation that an honest host with this roster signs.
 fn revoke(roster: &Roster, by: u8, number: u8) -> String {
     secret(by).sign(
-        Purpose::Roster,
+        SignaturePurpose::Roster,
         &roster.revocation(key(number), BTreeSet::new(), |_| false),
     )
 }
@@ -61,8 +61,8 @@ fn large_revocation(number: u8) -> String {
         .map(|n| Hex::hash_of(&n.to_be_bytes()))
         .collect();
     secret(2).sign(
-        Purpose::Roster,
-        &Statement::Revoke {
+        SignaturePurpose::Roster,
+        &RosterStatement::Revoke {
             key: key(number),
             keeps,
         },
@@ -100,7 +100,7 @@ fn only_admins_admit_and_revoke() {
 #[test]
 fn a_revoked_admin_stays_listed_but_not_as_an_admin() {
     let roster = plus(&cluster(), &[&revoke(&cluster(), 1, 2)]);
-    assert_eq!(roster.hosts()[&key(2)].role, Role::Revoked);
+    assert_eq!(roster.hosts()[&key(2)].role, HostRole::Revoked);
     assert_eq!(
         roster
             .admins()
@@ -137,13 +137,13 @@ fn debug_output_shows_only_the_start_of_a_key() {
 #[test]
 fn a_changed_record_or_one_for_another_purpose_has_no_signer() {
     let line = admit(1, 5, false);
-    assert_eq!(Purpose::Roster.signer(&line), Some(key(1)));
-    assert_eq!(Purpose::Policy.signer(&line), None);
+    assert_eq!(SignaturePurpose::Roster.signer(&line), Some(key(1)));
+    assert_eq!(SignaturePurpose::Policy.signer(&line), None);
     for at in 0..line.len() {
         let mut bytes = line.clone().into_bytes();
         bytes[at] ^= 1;
         assert_eq!(
-            Purpose::Roster.signer(&String::from_utf8(bytes).unwrap()),
+            SignaturePurpose::Roster.signer(&String::from_utf8(bytes).unwrap()),
             None,
             "byte {at}"
         );
@@ -234,10 +234,10 @@ fn an_admin_can_answer_its_revocation_unless_the_recovery_key_has_signed_it() {
 fn a_host_proves_its_membership_to_one_that_has_never_heard_of_it() {
     let old = cluster();
     let new = plus(&old, &[&admit(2, 5, true), &admit(5, 6, false)]);
-    assert_eq!(old.check(key(6), &[]), Err(Refusal::NotMember));
+    assert_eq!(old.check(key(6), &[]), Err(AdmissionRefusal::NotMember));
     assert_eq!(
         old.check(key(7), &new.chain(key(6))),
-        Err(Refusal::NotMember)
+        Err(AdmissionRefusal::NotMember)
     );
     assert_eq!(old.check(key(6), &new.chain(key(6))), Ok(Some(new.clone())));
 
@@ -246,8 +246,14 @@ fn a_host_proves_its_membership_to_one_that_has_never_heard_of_it() {
     assert_eq!(old.check(key(6), &smuggled), Ok(Some(new.clone())));
 
     let revoked = plus(&old, &[&revoke(&old, 1, 2)]);
-    assert_eq!(revoked.check(key(6), &smuggled), Err(Refusal::NotMember));
-    assert_eq!(revoked.check(key(2), &smuggled), Err(Refusal::Revoked));
+    assert_eq!(
+        revoked.check(key(6), &smuggled),
+        Err(AdmissionRefusal::NotMember)
+    );
+    assert_eq!(
+        revoked.check(key(2), &smuggled),
+        Err(AdmissionRefusal::Revoked)
+    );
     assert_eq!(
         plus(
             &old,
@@ -285,7 +291,10 @@ fn revoking_an_admin_that_has_filled_the_roster_makes_room() {
     assert_eq!(plus_all(&full, &junk(30)), full);
 
     let revocation = full.revocation(key(2), BTreeSet::new(), |name| name.as_u64() == 4);
-    let after = plus(&full, &[&secret(1).sign(Purpose::Roster, &revocation)]);
+    let after = plus(
+        &full,
+        &[&secret(1).sign(SignaturePurpose::Roster, &revocation)],
+    );
     assert_eq!(members(&after), [1, 3, 4]);
     assert!(size(after.records.values()) < 10_000);
 }
@@ -296,13 +305,16 @@ fn an_admin_that_is_taken_over_cannot_undo_what_it_has_confirmed() {
     let roster = plus(&roster, &[&admit(1, 5, true), &revoke(&roster, 1, 3)]);
     let roster = plus(
         &roster,
-        &[&secret(2).sign(Purpose::Roster, &roster.confirmation(key(2)).unwrap())],
+        &[&secret(2).sign(
+            SignaturePurpose::Roster,
+            &roster.confirmation(key(2)).unwrap(),
+        )],
     );
     assert_eq!(roster.confirmation(key(2)), None);
 
     let erasure = secret(2).sign(
-        Purpose::Roster,
-        &Statement::Revoke {
+        SignaturePurpose::Roster,
+        &RosterStatement::Revoke {
             key: key(1),
             keeps: BTreeSet::new(),
         },
@@ -327,7 +339,7 @@ fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
         expires: 1,
         is_admin: false,
     };
-    let used = Statement::Admit {
+    let used = RosterStatement::Admit {
         ephemeral: None,
         grants: Default::default(),
         key: key(5),
@@ -336,20 +348,26 @@ fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
         token: Some(id),
     };
 
-    let roster = plus(&cluster(), &[&secret(1).sign(Purpose::Roster, &used)]);
+    let roster = plus(
+        &cluster(),
+        &[&secret(1).sign(SignaturePurpose::Roster, &used)],
+    );
     assert_eq!(
         [1, 3].map(|uses| invitation(uses).check(0, &roster)),
-        [Err(Refusal::UsedToken), Ok(2)]
+        [Err(AdmissionRefusal::UsedToken), Ok(2)]
     );
 
     let roster = plus(&roster, &[&revoke(&roster, 2, 5)]);
-    assert_eq!(invitation(3).check(0, &roster), Err(Refusal::BurntToken));
+    assert_eq!(
+        invitation(3).check(0, &roster),
+        Err(AdmissionRefusal::BurntToken)
+    );
 }
 
 #[test]
 fn a_token_is_refused_unless_it_is_complete() {
     let hash = key(1).fingerprint();
-    let token = |address: &str| Token {
+    let token = |address: &str| JoinToken {
         cluster: hash,
         issuer: hash,
         secret: hash,
@@ -358,14 +376,19 @@ fn a_token_is_refused_unless_it_is_complete() {
     };
     let text = token("host1").encode();
     assert!(text.parse() == Ok(token("host1")));
-    assert!((0..text.len()).all(|length| text[..length].parse::<Token>().is_err()));
-    assert!(token("--no-password").encode().parse::<Token>().is_err());
+    assert!((0..text.len()).all(|length| text[..length].parse::<JoinToken>().is_err()));
+    assert!(
+        token("--no-password")
+            .encode()
+            .parse::<JoinToken>()
+            .is_err()
+    );
 
     // Settings follow the last address.
     let with = |settings: &str| {
         let mut forged = token("host1");
         forged.addresses.push(format!("host2 {settings}"));
-        forged.encode().parse::<Token>()
+        forged.encode().parse::<JoinToken>()
     };
     let all = "port=7000 ipalloc-range=10.2.0.0/16 ipalloc-default-subnet=10.2.1.0/24 ipalloc-range6=fd00::/64 \
                dns-domain=a.test. trusted-subnets=10.0.0.0/8,fd01::/64";
@@ -416,14 +439,15 @@ fn ended_invitations_make_room_and_valid_ones_do_not() {
 
     assert_eq!(
         (new(5).check(5, &roster), new(5).check(4, &roster)),
-        (Err(Refusal::ExpiredToken), Ok(1))
+        (Err(AdmissionRefusal::ExpiredToken), Ok(1))
     );
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// Hosts admit and revoke, each with what it has heard. In the end all hear everything, in any order.
+    /// Hosts admit and revoke, each with what it has heard. In the end all hear everything, in any
+    /// order.
     #[test]
     fn all_hosts_agree_and_the_revocations_of_a_member_hold(steps in prop::collection::vec((1..7_u8, 1..7_u8, 0..4_u8), 1..24)) {
         let mut views = vec![cluster(); 7];

@@ -6,8 +6,8 @@ use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
 use weave_types::name::PeerName;
 
-use super::setting::Setting;
-use super::{Fingerprint, Grants, Hex, Refusal, Role, Roster};
+use super::setting::ClusterSetting;
+use super::{AdmissionRefusal, Fingerprint, Grants, Hex, HostRole, Roster};
 
 /// Beginning of every token.
 pub const TOKEN_PREFIX: &str = "WEAVE1-";
@@ -15,12 +15,13 @@ pub const TOKEN_PREFIX: &str = "WEAVE1-";
 pub const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
 /// Maximum number of addresses in a token.
 pub const MAX_ADDRESSES: usize = 8;
-/// Maximum number of invitations of a host. Those that have ended are kept while there is room, for clear errors.
+/// Maximum number of invitations of a host. Those that have ended are kept while there is room, for
+/// clear errors.
 const MAX_INVITATIONS: usize = 256;
 
 /// Everything that a host needs to join. It is never printed, except by [`Self::encode`].
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token {
+pub struct JoinToken {
     /// Fingerprint of the cluster's recovery key.
     pub cluster: Fingerprint,
     /// Fingerprint of the issuer's key. The [proof](Self::proof) is told to nobody else.
@@ -29,7 +30,7 @@ pub struct Token {
     /// Addresses or names of the issuer, each as `HOST` or `HOST:PORT`.
     pub addresses: Vec<String>,
     /// Shared settings that the issuer was given; the others have their defaults.
-    pub settings: Vec<Setting>,
+    pub settings: Vec<ClusterSetting>,
 }
 
 /// A text is not a token.
@@ -39,9 +40,9 @@ pub struct Token {
 )]
 pub struct DamagedToken;
 
-impl Token {
-    /// Returns what a joining host tells the issuer. It covers the settings, so the issuer refuses a token in which they
-    /// were changed.
+impl JoinToken {
+    /// Returns what a joining host tells the issuer. It covers the settings, so the issuer refuses
+    /// a token in which they were changed.
     #[must_use]
     pub fn proof(&self) -> Hex<16> {
         Hex::hash_of(&[&self.secret.0, self.settings_text().as_bytes()].concat())
@@ -83,7 +84,7 @@ impl Token {
         let addresses: Vec<_> = fields.next()?.split(',').map(str::to_owned).collect();
         let settings = fields.map(|field| {
             let (name, value) = field.split_once('=')?;
-            Setting::parse(name, value)
+            ClusterSetting::parse(name, value)
         });
 
         let is_valid =
@@ -98,7 +99,8 @@ impl Token {
     }
 }
 
-/// Returns whether a text can be an address in a token. It becomes an argument of the daemon, so it must not look like an option.
+/// Returns whether a text can be an address in a token. It becomes an argument of the daemon, so it
+/// must not look like an option.
 #[must_use]
 pub fn is_address(text: &str) -> bool {
     !text.is_empty()
@@ -108,7 +110,7 @@ pub fn is_address(text: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || ".:[]-_".contains(c))
 }
 
-impl FromStr for Token {
+impl FromStr for JoinToken {
     type Err = DamagedToken;
 
     fn from_str(text: &str) -> Result<Self, DamagedToken> {
@@ -119,15 +121,17 @@ impl FromStr for Token {
 /// Token as its issuer keeps it: without the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// See [`Token::id`].
+    /// See [`JoinToken::id`].
     pub id: Fingerprint,
-    /// Number of hosts that may join. The roster tells how many have, also to an issuer that was restored from a backup.
+    /// Number of hosts that may join. The roster tells how many have, also to an issuer that was
+    /// restored from a backup.
     pub uses: u32,
     /// End of the validity, in Unix seconds of the issuer's clock.
     pub expires: i64,
     /// Whether the hosts become admins.
     pub is_admin: bool,
-    /// Absence after which the hosts are removed, in seconds; `None` for permanent hosts. A removed host frees its use.
+    /// Absence after which the hosts are removed, in seconds; `None` for permanent hosts. A removed
+    /// host frees its use.
     #[serde(default)]
     pub absence: Option<u32>,
     /// Scope and grants with which the hosts are admitted.
@@ -136,8 +140,8 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// Returns whether a new host may have the addresses that its peer name still owns. It chooses that name, so they must be no
-    /// more than it could ask for.
+    /// Returns whether a new host may have the addresses that its peer name still owns. It chooses
+    /// that name, so they must be no more than it could ask for.
     #[must_use]
     pub fn may_inherit(&self, roster: &Roster, name: PeerName) -> bool {
         let earlier: Vec<_> = roster
@@ -155,21 +159,21 @@ impl Invitation {
             || earlier.all(|(key, host)| !roster.admins.contains(key) && host.grants == self.grants)
     }
 
-    /// Returns the number of hosts that may join now. It can be 0 for ephemeral hosts, which free their uses. `now` is in Unix
-    /// seconds.
+    /// Returns the number of hosts that may join now. It can be 0 for ephemeral hosts, which free
+    /// their uses. `now` is in Unix seconds.
     ///
     /// # Errors
     /// Fails if the token is used up, has expired, or has admitted a host that was revoked since.
-    pub fn check(&self, now: i64, roster: &Roster) -> Result<usize, Refusal> {
+    pub fn check(&self, now: i64, roster: &Roster) -> Result<usize, AdmissionRefusal> {
         let roles: Vec<_> = roster
             .admitted_with(self.id)
             .map(|(_, host)| host.role)
             .collect();
         match (self.uses as usize).saturating_sub(roles.len()) {
-            0 if self.absence.is_none() => Err(Refusal::UsedToken),
-            _ if self.expires <= now => Err(Refusal::ExpiredToken),
+            0 if self.absence.is_none() => Err(AdmissionRefusal::UsedToken),
+            _ if self.expires <= now => Err(AdmissionRefusal::ExpiredToken),
             // The revoked host may still have the token.
-            _ if roles.contains(&Role::Revoked) => Err(Refusal::BurntToken),
+            _ if roles.contains(&HostRole::Revoked) => Err(AdmissionRefusal::BurntToken),
             left => Ok(left),
         }
     }

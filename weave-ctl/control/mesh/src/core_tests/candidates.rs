@@ -1,13 +1,13 @@
 //! Tests of announced addresses, and of the attempts at them.
 
 use super::*;
-use crate::targets::Effort;
+use crate::targets::DialEffort;
 
 fn at(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
-impl Fixture {
+impl MeshFixture {
     /// Learns of peer 3 behind neighbour 1, and of the addresses that it announces.
     fn hear_of_third(&mut self, addresses: &[SocketAddr]) {
         let mut third = summary(3, 3, 1, &[1]);
@@ -18,7 +18,7 @@ impl Fixture {
 
     fn fail(&mut self, target: SocketAddr) -> Vec<SocketAddr> {
         let error = ConnectionError::other("no route to host");
-        dialled(&self.input(Input::DialFailed {
+        dialled(&self.input(MeshInput::DialFailed {
             target,
             error,
             connected: false,
@@ -28,7 +28,7 @@ impl Fixture {
 
 #[test]
 fn addresses_are_tried_one_by_one_and_are_saved() {
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     fixture.hear_of_third(&[addr(31), addr(32), addr(33)]);
     assert_eq!(dialled(&fixture.wait_until(4000)), [addr(3)]);
     assert_eq!(
@@ -44,7 +44,7 @@ fn addresses_are_tried_one_by_one_and_are_saved() {
     assert_eq!(dialled(&fixture.wait_until(60_000)), []);
     assert_eq!(fixture.mesh.connections_status(fixture.now).len(), 2);
 
-    let mut next = Fixture::new();
+    let mut next = MeshFixture::new();
     next.mesh
         .restore_known_peers(fixture.mesh.take_known_peers().unwrap());
     assert_eq!(next.mesh.addresses_of(name(3)), [32, 3, 31, 33].map(addr));
@@ -52,12 +52,12 @@ fn addresses_are_tried_one_by_one_and_are_saved() {
 
 #[test]
 fn implausible_announcements_are_ignored() {
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     fixture.mesh.configure_addresses(AddressSettings {
         container_ranges: vec!["10.32.0.0/12".parse().unwrap()],
         ..AddressSettings::default()
     });
-    fixture.input(Input::OwnAddresses(OwnAddresses {
+    fixture.input(MeshInput::OwnAddresses(OwnAddresses {
         interfaces: vec![addr(OWN).ip()],
         ..OwnAddresses::default()
     }));
@@ -78,7 +78,7 @@ fn implausible_announcements_are_ignored() {
 
 #[test]
 fn an_address_of_another_neighbour_is_dialled_only_once() {
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     fixture.hear_of_third(&[addr(31)]);
     assert_eq!(dialled(&fixture.wait_until(5000)), [addr(3), addr(31)]);
     assert_eq!(reasons(&fixture.dial(9, 1, 1, addr(31))).len(), 1);
@@ -88,10 +88,10 @@ fn an_address_of_another_neighbour_is_dialled_only_once() {
 
 #[test]
 fn without_discovery_only_advertised_addresses_are_announced() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     fixture.mesh.address_settings.advertised = vec![addr(7)];
     let public = at("192.0.2.1:6783");
-    let own = Input::OwnAddresses(OwnAddresses {
+    let own = MeshInput::OwnAddresses(OwnAddresses {
         interfaces: vec![addr(8).ip()],
         translated: [public.ip()].into(),
     });
@@ -109,7 +109,7 @@ fn without_discovery_only_advertised_addresses_are_announced() {
 
 #[test]
 fn only_a_peer_that_this_host_has_reached_is_polled() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     fixture.connect(3);
     fixture.dial(3, 3, 3, addr(3));
     fixture.wait_until(20_000);
@@ -118,7 +118,7 @@ fn only_a_peer_that_this_host_has_reached_is_polled() {
     let mut polls = Vec::new();
     for second in 23..623 {
         while let Some(target) = running.pop() {
-            if fixture.mesh.dial_effort(target) == Effort::Brief {
+            if fixture.mesh.dial_effort(target) == DialEffort::Brief {
                 polls.push(target);
             }
             running.extend(fixture.fail(target));

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn connections_are_refused_with_a_reason() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     for n in [1, 2, 3] {
         fixture.connect(n);
     }
@@ -35,7 +35,7 @@ fn connections_are_refused_with_a_reason() {
         let (state, error, retry) = fixture.error_of(addr(n)).unwrap();
         assert_eq!(
             (state, retry),
-            (ConnectionState::Failed, Some(Retry::Never)),
+            (ConnectionState::Failed, Some(NextRetry::Never)),
             "{error:?}"
         );
     }
@@ -44,11 +44,11 @@ fn connections_are_refused_with_a_reason() {
         &fixture.dial(4, 3, 3, addr(3))[..],
         [
             ..,
-            Output::Added {
+            MeshOutput::Added {
                 conn: ConnId(4),
                 ..
             },
-            Output::Ready { .. }
+            MeshOutput::Ready { .. }
         ]
     ));
     assert_eq!(fixture.mesh.peers().count(), 2);
@@ -58,9 +58,9 @@ fn connections_are_refused_with_a_reason() {
 fn the_connection_with_the_lower_uid_is_kept() {
     let text = "Multiple connections to 00:00:00:00:00:01(host1) added to 00:00:00:00:00:10(own)";
     for (new_uid, closed) in [(49, vec![50]), (51, vec![60]), (50, vec![50, 60])] {
-        let mut fixture = Fixture::new();
+        let mut fixture = MeshFixture::new();
         fixture.accept(50, 1);
-        let outputs = fixture.input(Input::HandshakeDone(Box::new(Fixture::handshake(
+        let outputs = fixture.input(MeshInput::HandshakeDone(Box::new(MeshFixture::handshake(
             60, 1, 1, new_uid,
         ))));
         assert_eq!(
@@ -72,12 +72,12 @@ fn the_connection_with_the_lower_uid_is_kept() {
 
         fixture.wait_until(2000);
         assert_eq!(fixture.mesh.peer(name(1)).is_some(), left.is_some());
-        assert!(!outputs.contains(&Output::PeerRemoved(name(1))) || left.is_none());
+        assert!(!outputs.contains(&MeshOutput::PeerRemoved(name(1))) || left.is_none());
     }
 
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     fixture.accept(50, 1);
-    let outputs = fixture.input(Input::HandshakeDone(Box::new(Fixture::handshake(
+    let outputs = fixture.input(MeshInput::HandshakeDone(Box::new(MeshFixture::handshake(
         60, 1, 2, 99,
     ))));
     assert_eq!(
@@ -86,15 +86,15 @@ fn the_connection_with_the_lower_uid_is_kept() {
         "a restarted peer has no other connection"
     );
 
-    let mut fixture = Fixture::new();
-    let mut again = Fixture::handshake(60, 1, 1, 99);
+    let mut fixture = MeshFixture::new();
+    let mut again = MeshFixture::handshake(60, 1, 1, 99);
     fixture.accept(50, 1);
     again
         .features
         .extra
         .insert("Lost".to_owned(), "7 32".to_owned());
     assert_eq!(
-        reasons(&fixture.input(Input::HandshakeDone(Box::new(again)))),
+        reasons(&fixture.input(MeshInput::HandshakeDone(Box::new(again)))),
         [(50, text)],
         "the peer has lost it"
     );
@@ -102,7 +102,7 @@ fn the_connection_with_the_lower_uid_is_kept() {
 
 #[test]
 fn connection_limit() {
-    let mut fixture = Fixture::with_limit(1);
+    let mut fixture = MeshFixture::with_limit(1);
     fixture.accept(1, 1);
     assert_eq!(
         reasons(&fixture.accept(2, 2)),
@@ -110,20 +110,20 @@ fn connection_limit() {
     );
     assert!(fixture.mesh.peer(name(2)).is_none());
 
-    fixture.input(Input::Closed {
+    fixture.input(MeshInput::Closed {
         conn: ConnId(1),
         error: ConnectionError::other("gone"),
     });
     assert!(reasons(&fixture.accept(3, 2)).is_empty());
 }
 
-/// Creates a mesh with a limit of 8 connections, five neighbours that know each other, and one that knows
-/// only this peer.
-fn fixture_near_limit() -> Fixture {
-    let mut fixture = Fixture::with_limit(8);
+/// Creates a mesh with a limit of 8 connections, five neighbours that know each other, and one that
+/// knows only this peer.
+fn fixture_near_limit() -> MeshFixture {
+    let mut fixture = MeshFixture::with_limit(8);
     for n in 1..=6 {
         fixture.accept(n, n);
-        fixture.input(Input::Established { conn: ConnId(n) });
+        fixture.input(MeshInput::Established { conn: ConnId(n) });
         let others: Vec<u64> = match n {
             6 => vec![OWN],
             _ => (1..=5).filter(|m| *m != n).chain([OWN]).collect(),
@@ -135,7 +135,7 @@ fn fixture_near_limit() -> Fixture {
     fixture
 }
 
-fn neighbours(fixture: &Fixture) -> usize {
+fn neighbours(fixture: &MeshFixture) -> usize {
     (1..=6)
         .filter(|n| fixture.mesh.connection_to(name(*n)).is_some())
         .count()
@@ -147,17 +147,17 @@ fn connections_that_are_not_established_replace_no_neighbour() {
     for n in 100..1000 {
         fixture.wait_until(3000 + n * 50);
         // First all from one address, then each from its own.
-        let mut handshake = Fixture::handshake(n, n, n, n);
+        let mut handshake = MeshFixture::handshake(n, n, n, n);
         if n < 500 {
             handshake.remote = SocketAddr::new(addr(99).ip(), 40_000);
         }
-        fixture.input(Input::HandshakeDone(Box::new(handshake)));
+        fixture.input(MeshInput::HandshakeDone(Box::new(handshake)));
         assert_eq!(neighbours(&fixture), 6, "after {n}");
         assert!(fixture.mesh.own().unwrap().connections.len() <= 9);
     }
 
     // A peer that returns, and one that knows no other peer.
-    fixture.input(Input::Closed {
+    fixture.input(MeshInput::Closed {
         conn: ConnId(2),
         error: ConnectionError::other("gone"),
     });
@@ -167,7 +167,7 @@ fn connections_that_are_not_established_replace_no_neighbour() {
             .iter()
             .all(|(conn, _)| *conn != 2000)
     );
-    fixture.input(Input::Established { conn: ConnId(2000) });
+    fixture.input(MeshInput::Established { conn: ConnId(2000) });
 
     fixture.wait_until(80_000);
     assert!(
@@ -175,23 +175,23 @@ fn connections_that_are_not_established_replace_no_neighbour() {
             .iter()
             .all(|(conn, _)| *conn != 2001)
     );
-    fixture.input(Input::Established { conn: ConnId(2001) });
+    fixture.input(MeshInput::Established { conn: ConnId(2001) });
     assert!(fixture.mesh.connection_to(name(7)).is_some());
     assert_eq!(neighbours(&fixture), 6);
 }
 
 #[test]
 fn addresses_of_known_peers() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     fixture.connect(9);
     fixture.accept(1, 1);
-    fixture.input(Input::Established { conn: ConnId(1) });
+    fixture.input(MeshInput::Established { conn: ConnId(1) });
     // A neighbour reports a connection with another peer.
     fixture.receive(
         1,
         topology(&[summary(1, 1, 1, &[OWN, 2]), summary(2, 2, 1, &[1])]),
     );
-    let addresses = |fixture: &Fixture, include_indirect| {
+    let addresses = |fixture: &MeshFixture, include_indirect| {
         fixture
             .mesh
             .peer_addresses(include_indirect)
@@ -207,17 +207,17 @@ fn addresses_of_known_peers() {
     assert!(addresses(&fixture, true).contains(&addr(2).ip()));
 }
 
-/// An established connection may replace the neighbour with the most other connections, but such connections
-/// never get more than half of the limit.
+/// An established connection may replace the neighbour with the most other connections, but such
+/// connections never get more than half of the limit.
 #[test]
 fn invented_peers_get_at_most_half_of_the_connections() {
     let mut fixture = fixture_near_limit();
     for n in 100..1000 {
         fixture.wait_until(3000 + n * 50);
-        let mut handshake = Fixture::handshake(n, n, n, n);
+        let mut handshake = MeshFixture::handshake(n, n, n, n);
         handshake.remote = SocketAddr::new(addr(99).ip(), 40_000);
-        fixture.input(Input::HandshakeDone(Box::new(handshake)));
-        fixture.input(Input::Established { conn: ConnId(n) });
+        fixture.input(MeshInput::HandshakeDone(Box::new(handshake)));
+        fixture.input(MeshInput::Established { conn: ConnId(n) });
         assert!(fixture.mesh.own().unwrap().connections.len() <= 8);
         assert!(
             fixture.mesh.connection_to(name(6)).is_some(),
@@ -229,32 +229,39 @@ fn invented_peers_get_at_most_half_of_the_connections() {
 
 #[test]
 fn a_closed_connection_is_removed_everywhere() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     let version = fixture.mesh.own().unwrap().version;
 
-    let outputs = fixture.input(Input::Closed {
+    let outputs = fixture.input(MeshInput::Closed {
         conn: ConnId(1),
         error: ConnectionError::other("reset"),
     });
-    assert!(outputs.contains(&Output::Removed {
+    assert!(outputs.contains(&MeshOutput::Removed {
         conn: ConnId(1),
         remote: name(1)
     }));
-    assert!(outputs.contains(&Output::PeerRemoved(name(1))), "at once");
+    assert!(
+        outputs.contains(&MeshOutput::PeerRemoved(name(1))),
+        "at once"
+    );
     assert_eq!(fixture.test_channel.received, [(name(1), b"gone".to_vec())]);
     assert_eq!(fixture.mesh.own().unwrap().version, version + 1);
     assert_eq!(fixture.mesh.termination_count(), 1);
 
     assert!(
         fixture
-            .input(Input::Closed {
+            .input(MeshInput::Closed {
                 conn: ConnId(1),
                 error: ConnectionError::other("again")
             })
             .is_empty()
     );
 
-    assert!(fixture.wait_until(3100).contains(&Output::RoutesChanged));
+    assert!(
+        fixture
+            .wait_until(3100)
+            .contains(&MeshOutput::RoutesChanged)
+    );
     fixture.wait_until(4000);
     assert_eq!(
         fixture.sent_as_text(2),
@@ -264,12 +271,12 @@ fn a_closed_connection_is_removed_everywhere() {
 
 #[test]
 fn a_remote_that_does_not_read_is_disconnected() {
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     let mut closed = Vec::new();
     for _ in 0..=MAX_MESSAGES {
-        let control = Input::Send {
+        let control = MeshInput::Send {
             conn: ConnId(1),
-            message: Message::OverlayControl {
+            message: MeshMessage::OverlayControl {
                 index: 0,
                 tag: 1,
                 data: vec![2],
@@ -290,9 +297,9 @@ fn a_remote_that_does_not_read_is_disconnected() {
 
 #[test]
 fn shutdown_closes_all_connections() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     fixture.connect(9);
-    let outputs = fixture.input(Input::Shutdown);
+    let outputs = fixture.input(MeshInput::Shutdown);
     assert_eq!(
         reasons(&outputs),
         [(1, "weave is stopping"), (2, "weave is stopping")]
@@ -303,7 +310,7 @@ fn shutdown_closes_all_connections() {
     assert!(
         fixture
             .mesh
-            .handle(fixture.now, 7, Input::Tick, &mut NoChannels)
+            .handle(fixture.now, 7, MeshInput::Tick, &mut NoChannels)
             .is_empty()
     );
 }

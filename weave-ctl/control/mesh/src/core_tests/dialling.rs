@@ -2,16 +2,18 @@
 
 use super::*;
 
-/// The host through which all others have joined was given no peers, so it depends on remembered addresses.
+/// The host through which all others have joined was given no peers, so it depends on remembered
+/// addresses.
 #[test]
 fn an_isolated_peer_dials_former_addresses() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     assert_eq!(dialled(&fixture.lose_connection(1)), [addr(1)]);
 
-    // Peer 1 still exists, although no peer reports it; an unknown peer answers at the address of peer 2.
+    // Peer 1 still exists, although no peer reports it; an unknown peer answers at the address of
+    // peer 2.
     let error = ConnectionError::other("no route to host");
     assert_eq!(dialled(&fixture.lose_connection(2)), [addr(2)]);
-    fixture.input(Input::DialFailed {
+    fixture.input(MeshInput::DialFailed {
         target: addr(1),
         error,
         connected: false,
@@ -38,7 +40,7 @@ fn an_isolated_peer_dials_former_addresses() {
 
     // The next process dials the remembered addresses as well.
     let known = fixture.mesh.take_known_peers().unwrap();
-    let mut next = Fixture::new();
+    let mut next = MeshFixture::new();
     next.mesh.restore_known_peers(known);
     assert_eq!(dialled(&next.wait_until(1000)), [addr(1)]);
     assert_eq!(next.mesh.targets().count(), 0, "they are not direct peers");
@@ -46,8 +48,8 @@ fn an_isolated_peer_dials_former_addresses() {
 
 #[test]
 fn forgotten_peers_are_not_dialled() {
-    let mut fixture = Fixture::with_neighbours(3);
-    fixture.input(Input::Forget {
+    let mut fixture = MeshFixture::with_neighbours(3);
+    fixture.input(MeshInput::Forget {
         peers: vec![addr(1).ip().to_string()],
     });
     fixture.mesh.mark_left("host2");
@@ -58,26 +60,26 @@ fn forgotten_peers_are_not_dialled() {
         );
     }
 
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     fixture.mesh.config.discovery = false;
     assert_eq!(dialled(&fixture.lose_connection(1)), []);
 }
 
 #[test]
 fn an_unresolved_name_is_listed_as_a_direct_peer() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     let names = vec!["two.test".to_owned()];
-    let resolve = [Output::Resolve {
+    let resolve = [MeshOutput::Resolve {
         name: "two.test".to_owned(),
     }];
-    assert_eq!(fixture.input(Input::ConnectByName { names }), resolve);
+    assert_eq!(fixture.input(MeshInput::ConnectByName { names }), resolve);
     assert_eq!(fixture.mesh.targets().collect::<Vec<_>>(), ["two.test"]);
     assert_eq!(
         fixture.mesh.unresolved().collect::<Vec<_>>(),
         [("two.test", None)]
     );
 
-    fixture.input(Input::ResolveFailed {
+    fixture.input(MeshInput::ResolveFailed {
         name: "two.test".to_owned(),
         error: "not known".to_owned(),
     });
@@ -92,7 +94,10 @@ fn an_unresolved_name_is_listed_as_a_direct_peer() {
         addr: addr(2),
         port_given: false,
     };
-    assert_eq!(dialled(&fixture.input(Input::Resolved(found))), [addr(2)]);
+    assert_eq!(
+        dialled(&fixture.input(MeshInput::Resolved(found))),
+        [addr(2)]
+    );
     assert_eq!(
         (
             fixture.mesh.unresolved().count(),
@@ -102,18 +107,19 @@ fn an_unresolved_name_is_listed_as_a_direct_peer() {
     );
 }
 
-/// Only a peer without a connection hurries, and not if the other side answers, for example with another password.
+/// Only a peer without a connection hurries, and not if the other side answers, for example with
+/// another password.
 #[test]
 fn an_isolated_peer_returns_soon_after_a_long_outage() {
     for (neighbours, connected, hurries) in [(0, false, true), (0, true, false), (1, false, false)]
     {
-        let mut fixture = Fixture::with_neighbours(neighbours);
+        let mut fixture = MeshFixture::with_neighbours(neighbours);
         assert_eq!(dialled(&fixture.connect(7)), [addr(7)]);
 
         let mut at = Duration::ZERO;
         let mut longest = Duration::ZERO;
         for _ in 0..12 {
-            fixture.input(Input::DialFailed {
+            fixture.input(MeshInput::DialFailed {
                 target: addr(7),
                 error: ConnectionError::other("failed"),
                 connected,
@@ -135,13 +141,13 @@ fn an_isolated_peer_returns_soon_after_a_long_outage() {
 /// After a time without network, the next attempt may be far away.
 #[test]
 fn a_network_change_causes_an_immediate_attempt() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     assert_eq!(dialled(&fixture.connect(1)), [addr(1)]);
 
     let mut at = Duration::ZERO;
     while at < Duration::from_secs(600) {
         let error = ConnectionError::other("network is unreachable");
-        fixture.input(Input::DialFailed {
+        fixture.input(MeshInput::DialFailed {
             target: addr(1),
             error,
             connected: false,
@@ -151,10 +157,13 @@ fn a_network_change_causes_an_immediate_attempt() {
     }
 
     let error = ConnectionError::other("network is unreachable");
-    fixture.input(Input::DialFailed {
+    fixture.input(MeshInput::DialFailed {
         target: addr(1),
         error,
         connected: false,
     });
-    assert_eq!(dialled(&fixture.input(Input::NetworkChanged)), [addr(1)]);
+    assert_eq!(
+        dialled(&fixture.input(MeshInput::NetworkChanged)),
+        [addr(1)]
+    );
 }

@@ -4,10 +4,10 @@ use super::*;
 
 #[test]
 fn invalid_messages_are_skipped_and_not_forwarded() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     for broken in [
-        Message::Gossip(envelope("topology", 1, &[0xff])),
-        Message::Broadcast(envelope("topology", 1, &[0xff])),
+        MeshMessage::Gossip(envelope("topology", 1, &[0xff])),
+        MeshMessage::Broadcast(envelope("topology", 1, &[0xff])),
         unicast("topology", 1, OWN, b"x"),
     ] {
         assert_eq!(reasons(&fixture.receive(1, broken)), []);
@@ -26,11 +26,11 @@ fn invalid_messages_are_skipped_and_not_forwarded() {
 
 #[test]
 fn a_rejected_message_closes_the_connection() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     fixture.connect(1);
     fixture.dial(1, 1, 1, addr(1));
     assert_eq!(
-        reasons(&fixture.receive(1, Message::Gossip(envelope("note", 1, b"bad")))),
+        reasons(&fixture.receive(1, MeshMessage::Gossip(envelope("note", 1, b"bad")))),
         [(1, "no such note")]
     );
 
@@ -39,7 +39,7 @@ fn a_rejected_message_closes_the_connection() {
         (state, error.as_deref()),
         (ConnectionState::Failed, Some("no such note"))
     );
-    assert!(matches!(retry, Some(Retry::In(wait)) if wait <= Duration::from_secs(3)));
+    assert!(matches!(retry, Some(NextRetry::In(wait)) if wait <= Duration::from_secs(3)));
 
     fixture.wait_until(3000);
     assert_eq!(
@@ -50,10 +50,10 @@ fn a_rejected_message_closes_the_connection() {
 
 #[test]
 fn unicasts_are_forwarded_byte_for_byte() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     let mut body = unicast("x", 1, 2, b"data").encode();
     body.extend(b"bytes after the last value");
-    fixture.receive(1, Message::decode(&body).unwrap().unwrap());
+    fixture.receive(1, MeshMessage::decode(&body).unwrap().unwrap());
     assert_eq!(
         fixture
             .mesh
@@ -76,7 +76,7 @@ fn unicasts_are_forwarded_byte_for_byte() {
 
 #[test]
 fn broadcasts_follow_the_tree_of_their_originator() {
-    let mut fixture = Fixture::with_neighbours(3);
+    let mut fixture = MeshFixture::with_neighbours(3);
     fixture.receive(
         1,
         topology(&[summary(1, 1, 2, &[OWN, 2]), summary(2, 2, 2, &[OWN, 1])]),
@@ -86,9 +86,9 @@ fn broadcasts_follow_the_tree_of_their_originator() {
         fixture.sent(conn);
     }
 
-    fixture.receive(1, Message::Broadcast(envelope("note", 1, b"n")));
-    fixture.receive(1, Message::Broadcast(envelope("unknown", 1, b"u")));
-    fixture.receive(1, Message::Broadcast(envelope("unknown", 1, b"u")));
+    fixture.receive(1, MeshMessage::Broadcast(envelope("note", 1, b"n")));
+    fixture.receive(1, MeshMessage::Broadcast(envelope("unknown", 1, b"u")));
+    fixture.receive(1, MeshMessage::Broadcast(envelope("unknown", 1, b"u")));
     assert_eq!(
         fixture.sent_as_text(2),
         [""; 0],
@@ -104,8 +104,8 @@ fn broadcasts_follow_the_tree_of_their_originator() {
         "3 is reached through us only; nothing is left out"
     );
 
-    fixture.receive(1, Message::Broadcast(envelope("unknown", OWN, b"u")));
-    fixture.receive(1, Message::Broadcast(envelope("unknown", 99, b"u")));
+    fixture.receive(1, MeshMessage::Broadcast(envelope("unknown", OWN, b"u")));
+    fixture.receive(1, MeshMessage::Broadcast(envelope("unknown", 99, b"u")));
     assert_eq!(
         fixture.sent_as_text(3),
         [""; 0],
@@ -115,9 +115,9 @@ fn broadcasts_follow_the_tree_of_their_originator() {
 
 #[test]
 fn gossip_on_unknown_channels_is_relayed_once() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     for payload in [b"1", b"2", b"1"] {
-        fixture.receive(1, Message::Gossip(envelope("dns", 1, payload)));
+        fixture.receive(1, MeshMessage::Gossip(envelope("dns", 1, payload)));
     }
     assert_eq!(fixture.sent_as_text(2), ["gossip dns 1", "gossip dns 2"]);
     assert_eq!(fixture.sent_as_text(1), [""; 0]);
@@ -125,11 +125,11 @@ fn gossip_on_unknown_channels_is_relayed_once() {
 
 #[test]
 fn relayed_messages_cannot_close_a_connection() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     for n in 0..4 * MAX_RELAYED as u32 {
         assert!(reasons(&fixture.receive(1, unicast("x", 1, 2, b"data"))).is_empty());
         assert!(
-            reasons(&fixture.receive(1, Message::Gossip(envelope("x", 1, &n.to_be_bytes()))))
+            reasons(&fixture.receive(1, MeshMessage::Gossip(envelope("x", 1, &n.to_be_bytes()))))
                 .is_empty()
         );
     }
@@ -141,10 +141,10 @@ fn relayed_messages_cannot_close_a_connection() {
 
 #[test]
 fn overlay_control_messages_are_sent_and_received() {
-    let mut fixture = Fixture::with_neighbours(1);
-    fixture.input(Input::Send {
+    let mut fixture = MeshFixture::with_neighbours(1);
+    fixture.input(MeshInput::Send {
         conn: ConnId(1),
-        message: Message::OverlayControl {
+        message: MeshMessage::OverlayControl {
             index: 1,
             tag: 3,
             data: vec![5, 0x9e],
@@ -157,14 +157,14 @@ fn overlay_control_messages_are_sent_and_received() {
         Some(vec![7, 1, 3, 5, 0x9e])
     );
 
-    let control = Message::OverlayControl {
+    let control = MeshMessage::OverlayControl {
         index: 0,
         tag: 0,
         data: vec![],
     };
     assert_eq!(
         fixture.receive(1, control),
-        [Output::OverlayControlReceived {
+        [MeshOutput::OverlayControlReceived {
             conn: ConnId(1),
             index: 0,
             tag: 0,
@@ -175,7 +175,7 @@ fn overlay_control_messages_are_sent_and_received() {
 
 #[test]
 fn a_channel_can_send_outside_of_message_handling() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     let (result, outputs) = fixture.mesh.with_context(
         fixture.now,
         7,

@@ -9,11 +9,11 @@ use weave_types::connection::ConnectionError;
 use weave_types::connection::ConnectionState;
 use weave_types::name::ShortId;
 
-use super::super::channel::{Channel, ChannelContext, GossipData, Rejected, UnicastError};
-use super::super::handshake::Features;
-use super::super::message::{Envelope, Message};
+use super::super::channel::{Channel, ChannelContext, GossipData, RejectedMessage, UnicastError};
+use super::super::handshake::PeerFeatures;
+use super::super::message::{GossipEnvelope, MeshMessage};
 use super::super::queue::{MAX_MESSAGES, MAX_RELAYED};
-use super::super::status::Retry;
+use super::super::status::NextRetry;
 use super::super::summary::{ConnectionSummary, decode_topology, encode_topology};
 use super::super::targets::ResolvedPeer;
 use super::*;
@@ -65,9 +65,9 @@ fn summary(n: u64, uid: u64, version: u64, to: &[u64]) -> PeerSummary {
     }
 }
 
-fn topology(peers: &[PeerSummary]) -> Message {
+fn topology(peers: &[PeerSummary]) -> MeshMessage {
     let payload = encode_topology(peers);
-    Message::Gossip(Envelope {
+    MeshMessage::Gossip(GossipEnvelope {
         channel: "topology".to_owned(),
         source: name(1),
         payload,
@@ -94,15 +94,15 @@ impl Channels for NoChannels {
 }
 
 impl Channel for TestChannel {
-    fn limits(&self) -> crate::records::Limits {
-        crate::records::Limits::NO_RECORDS
+    fn limits(&self) -> crate::records::ChannelLimits {
+        crate::records::ChannelLimits::NO_RECORDS
     }
     fn on_unicast(
         &mut self,
         out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), RejectedMessage> {
         self.received.push((from, payload.to_vec()));
         if payload == b"ping" {
             let _ = out.unicast(from, b"pong".to_vec());
@@ -114,7 +114,7 @@ impl Channel for TestChannel {
         _: &mut dyn ChannelContext,
         from: PeerName,
         p: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    ) -> Result<Option<GossipData>, RejectedMessage> {
         self.received.push((from, p.to_vec()));
         Ok(Some(Arc::new(p.to_vec())))
     }
@@ -122,9 +122,9 @@ impl Channel for TestChannel {
         &mut self,
         _: &mut dyn ChannelContext,
         payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
+    ) -> Result<Option<GossipData>, RejectedMessage> {
         if payload == b"bad" {
-            Err(Rejected("no such note".to_owned()))
+            Err(RejectedMessage("no such note".to_owned()))
         } else {
             Ok(None)
         }
@@ -153,13 +153,13 @@ impl Channels for TestChannel {
     }
 }
 
-struct Fixture {
+struct MeshFixture {
     mesh: Mesh,
     now: Now,
     test_channel: TestChannel,
 }
 
-impl Fixture {
+impl MeshFixture {
     fn new() -> Self {
         Self::with_limit(0)
     }
@@ -182,24 +182,24 @@ impl Fixture {
         }
     }
 
-    fn input(&mut self, input: Input) -> Vec<Output> {
+    fn input(&mut self, input: MeshInput) -> Vec<MeshOutput> {
         self.mesh.handle(self.now, 7, input, &mut self.test_channel)
     }
 
-    fn receive(&mut self, conn: u64, message: Message) -> Vec<Output> {
-        self.input(Input::Received {
+    fn receive(&mut self, conn: u64, message: MeshMessage) -> Vec<MeshOutput> {
+        self.input(MeshInput::Received {
             conn: ConnId(conn),
             message,
         })
     }
 
     /// Handles all ticks until `millis` milliseconds after the start.
-    fn wait_until(&mut self, millis: u64) -> Vec<Output> {
+    fn wait_until(&mut self, millis: u64) -> Vec<MeshOutput> {
         let end = Duration::from_millis(millis);
         let mut outputs = Vec::new();
         while let Some(at) = self.mesh.next_deadline().filter(|at| *at <= end) {
             self.now = self.now.max(at);
-            outputs.extend(self.input(Input::Tick));
+            outputs.extend(self.input(MeshInput::Tick));
         }
         self.now = end;
         outputs
@@ -211,7 +211,7 @@ impl Fixture {
             outbound: false,
             dialled: None,
             remote: SocketAddr::new(addr(peer).ip(), 40_000),
-            features: Features {
+            features: PeerFeatures {
                 name: name(peer),
                 nickname: format!("host{peer}"),
                 uid,
@@ -227,42 +227,43 @@ impl Fixture {
     }
 
     /// Accepts a connection from peer `n` with UID `n`.
-    fn accept(&mut self, conn: u64, n: u64) -> Vec<Output> {
-        self.input(Input::HandshakeDone(Box::new(Self::handshake(
+    fn accept(&mut self, conn: u64, n: u64) -> Vec<MeshOutput> {
+        self.input(MeshInput::HandshakeDone(Box::new(Self::handshake(
             conn, n, n, conn,
         ))))
     }
 
-    fn dial(&mut self, conn: u64, n: u64, uid: u64, target: SocketAddr) -> Vec<Output> {
+    fn dial(&mut self, conn: u64, n: u64, uid: u64, target: SocketAddr) -> Vec<MeshOutput> {
         let handshake = CompletedHandshake {
             outbound: true,
             dialled: Some(target),
             remote: target,
             ..Self::handshake(conn, n, uid, conn)
         };
-        self.input(Input::HandshakeDone(Box::new(handshake)))
+        self.input(MeshInput::HandshakeDone(Box::new(handshake)))
     }
 
-    fn connect(&mut self, n: u64) -> Vec<Output> {
+    fn connect(&mut self, n: u64) -> Vec<MeshOutput> {
         let peer = ResolvedPeer {
             text: format!("10.0.0.{n}"),
             addr: addr(n),
             port_given: false,
         };
-        self.input(Input::Connect {
+        self.input(MeshInput::Connect {
             peers: vec![peer],
             replace: false,
         })
     }
 
-    fn sent(&mut self, conn: u64) -> Vec<Message> {
+    fn sent(&mut self, conn: u64) -> Vec<MeshMessage> {
         std::iter::from_fn(|| self.mesh.poll_send(ConnId(conn), 7, &mut self.test_channel))
-            .map(|body| Message::decode(&body).unwrap().unwrap())
+            .map(|body| MeshMessage::decode(&body).unwrap().unwrap())
             .collect()
     }
 
     /// Takes and formats the messages sent on a connection. A topology record is written as
-    /// `NAMEvVERSION[CONNECTIONS]`, with names in hex; `!` marks an established connection, `?` a pending one.
+    /// `NAMEvVERSION[CONNECTIONS]`, with names in hex; `!` marks an established connection, `?` a
+    /// pending one.
     fn sent_as_text(&mut self, conn: u64) -> Vec<String> {
         self.sent(conn).iter().map(show).collect()
     }
@@ -272,7 +273,7 @@ impl Fixture {
         let mut fixture = Self::new();
         for peer in 1..=n {
             fixture.accept(peer, peer);
-            fixture.input(Input::Established { conn: ConnId(peer) });
+            fixture.input(MeshInput::Established { conn: ConnId(peer) });
             fixture.receive(peer, topology(&[summary(peer, peer, 1, &[OWN])]));
         }
 
@@ -286,7 +287,7 @@ impl Fixture {
     fn error_of(
         &self,
         target: SocketAddr,
-    ) -> Option<(ConnectionState, Option<String>, Option<Retry>)> {
+    ) -> Option<(ConnectionState, Option<String>, Option<NextRetry>)> {
         let all = self.mesh.connections_status(self.now);
         all.into_iter()
             .find(|s| s.address == target && s.conn.is_none())
@@ -312,20 +313,20 @@ fn show_record(peer: &PeerSummary) -> String {
     )
 }
 
-fn show(message: &Message) -> String {
+fn show(message: &MeshMessage) -> String {
     match message {
-        Message::Heartbeat | Message::Checksum { .. } => "heartbeat".to_owned(),
-        Message::Gossip(e) if e.channel == "topology" => {
+        MeshMessage::Heartbeat | MeshMessage::Checksum { .. } => "heartbeat".to_owned(),
+        MeshMessage::Gossip(e) if e.channel == "topology" => {
             let peers = decode_topology(&e.payload, &mut 0).unwrap();
             let records: Vec<_> = peers.iter().map(show_record).collect();
             format!("topology {}", records.join(" "))
         }
-        Message::Gossip(e) => format!(
+        MeshMessage::Gossip(e) => format!(
             "gossip {} {}",
             e.channel,
             String::from_utf8_lossy(&e.payload)
         ),
-        Message::Broadcast(e) => {
+        MeshMessage::Broadcast(e) => {
             format!(
                 "broadcast {} of {:x} {}",
                 e.channel,
@@ -333,52 +334,54 @@ fn show(message: &Message) -> String {
                 String::from_utf8_lossy(&e.payload)
             )
         }
-        Message::Unicast { to, envelope, .. } => format!(
+        MeshMessage::Unicast { to, envelope, .. } => format!(
             "unicast {} {:x}->{:x} {}",
             envelope.channel,
             envelope.source.as_u64(),
             to.as_u64(),
             String::from_utf8_lossy(&envelope.payload)
         ),
-        Message::OverlayControl { index, tag, data } => format!("control {index} {tag} {data:?}"),
-        Message::Reconcile(payload) => format!("reconcile {payload:?}"),
-        Message::NameTaken(holder) => format!("name taken by {}", holder.nickname),
-        Message::Release => "release".to_owned(),
-        Message::Key(proof) => proof.clone(),
-        Message::Password(proof) => format!("{proof:?}"),
+        MeshMessage::OverlayControl { index, tag, data } => {
+            format!("control {index} {tag} {data:?}")
+        }
+        MeshMessage::Reconcile(payload) => format!("reconcile {payload:?}"),
+        MeshMessage::NameTaken(holder) => format!("name taken by {}", holder.nickname),
+        MeshMessage::Release => "release".to_owned(),
+        MeshMessage::Key(proof) => proof.clone(),
+        MeshMessage::Password(proof) => format!("{proof:?}"),
     }
 }
 
-fn reasons(outputs: &[Output]) -> Vec<(u64, &str)> {
+fn reasons(outputs: &[MeshOutput]) -> Vec<(u64, &str)> {
     outputs
         .iter()
         .filter_map(|output| match output {
-            Output::Close { conn, reason } => Some((conn.0, reason.as_str())),
+            MeshOutput::Close { conn, reason } => Some((conn.0, reason.as_str())),
             _ => None,
         })
         .collect()
 }
 
-fn envelope(channel: &str, source: u64, payload: &[u8]) -> Envelope {
-    Envelope {
+fn envelope(channel: &str, source: u64, payload: &[u8]) -> GossipEnvelope {
+    GossipEnvelope {
         channel: channel.to_owned(),
         source: name(source),
         payload: payload.to_vec(),
     }
 }
 
-fn unicast(channel: &str, source: u64, to: u64, payload: &[u8]) -> Message {
-    let message = Message::Unicast {
+fn unicast(channel: &str, source: u64, to: u64, payload: &[u8]) -> MeshMessage {
+    let message = MeshMessage::Unicast {
         to: name(to),
         envelope: envelope(channel, source, payload),
         raw: None,
     };
-    Message::decode(&message.encode()).unwrap().unwrap()
+    MeshMessage::decode(&message.encode()).unwrap().unwrap()
 }
 
 #[test]
 fn timers() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     fixture.accept(1, 1);
     fixture.wait_until(29_999);
     fixture.sent(1);
@@ -396,20 +399,20 @@ fn timers() {
     assert_eq!(fixture.sent_as_text(1).len(), 3);
 }
 
-fn dialled(outputs: &[Output]) -> Vec<SocketAddr> {
+fn dialled(outputs: &[MeshOutput]) -> Vec<SocketAddr> {
     outputs
         .iter()
         .filter_map(|output| match output {
-            Output::Dial { target } => Some(*target),
+            MeshOutput::Dial { target } => Some(*target),
             _ => None,
         })
         .collect()
 }
 
-impl Fixture {
-    fn lose_connection(&mut self, conn: u64) -> Vec<Output> {
+impl MeshFixture {
+    fn lose_connection(&mut self, conn: u64) -> Vec<MeshOutput> {
         let error = ConnectionError::other("this host has another address");
-        let mut outputs = self.input(Input::Closed {
+        let mut outputs = self.input(MeshInput::Closed {
             conn: ConnId(conn),
             error,
         });

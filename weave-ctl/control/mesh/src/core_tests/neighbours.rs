@@ -3,13 +3,14 @@
 use super::*;
 use crate::neighbours::{MAX_NEIGHBOURS, MIN_NEIGHBOURS};
 
-/// Returns a mesh with the neighbours `1..=count`, in a cluster in which `links` gives the other connections of the peers 1 to 15.
-fn partial(count: u64, links: impl Fn(u64) -> Vec<u64>) -> Fixture {
-    let mut fixture = Fixture::new();
+/// Returns a mesh with the neighbours `1..=count`, in a cluster in which `links` gives the other
+/// connections of the peers 1 to 15.
+fn partial(count: u64, links: impl Fn(u64) -> Vec<u64>) -> MeshFixture {
+    let mut fixture = MeshFixture::new();
     fixture.mesh.set_full_mesh_limit(2);
     for peer in 1..=count {
         fixture.accept(peer, peer);
-        fixture.input(Input::Established { conn: ConnId(peer) });
+        fixture.input(MeshInput::Established { conn: ConnId(peer) });
     }
 
     let record = |peer: u64| {
@@ -32,9 +33,9 @@ fn circle(peer: u64) -> Vec<u64> {
 }
 
 /// Returns the connections that have been released since the last call.
-fn released(fixture: &mut Fixture) -> Vec<u64> {
+fn released(fixture: &mut MeshFixture) -> Vec<u64> {
     (1..=15)
-        .filter(|conn| fixture.sent(*conn).contains(&Message::Release))
+        .filter(|conn| fixture.sent(*conn).contains(&MeshMessage::Release))
         .collect()
 }
 
@@ -70,7 +71,7 @@ fn only_surplus_connections_are_released() {
 fn a_release_is_followed_only_if_this_end_can_spare_the_connection() {
     let mut fixture = partial(MIN_NEIGHBOURS as u64 + 2, circle);
     fixture.mesh.set_needed(fixture.now, name(1), true);
-    let mut closes = |conn| !reasons(&fixture.receive(conn, Message::Release)).is_empty();
+    let mut closes = |conn| !reasons(&fixture.receive(conn, MeshMessage::Release)).is_empty();
     assert_eq!([closes(1), closes(2), closes(3)], [false, true, false]);
     assert_eq!(fixture.mesh.termination_count(), 0);
 }

@@ -1,25 +1,25 @@
 //! Tests of the gossip about peers and their short IDs.
 
 use super::*;
-use crate::reconcile::wire::{Body, Packet};
+use crate::reconcile::wire::{ReconcileBody, ReconcilePacket};
 use crate::reconcile::{FEATURE, FEATURE_VALUE, Version, Versions};
 
 #[test]
 fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     let outputs = fixture.accept(1, 1);
     assert!(
         matches!(
             &outputs[..],
             [
-                Output::ShortIdsChanged,
-                Output::Added {
+                MeshOutput::ShortIdsChanged,
+                MeshOutput::Added {
                     conn: ConnId(1),
                     conn_uid: 1,
                     outbound: false,
                     ..
                 },
-                Output::Ready { conn: ConnId(1) }
+                MeshOutput::Ready { conn: ConnId(1) }
             ]
         ),
         "{outputs:?}"
@@ -32,7 +32,7 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
     assert!(fixture.wait_until(99).is_empty(), "data goes nowhere yet");
     assert_eq!(
         fixture.wait_until(100),
-        [Output::Ready { conn: ConnId(1) }],
+        [MeshOutput::Ready { conn: ConnId(1) }],
         "with the new routes"
     );
     assert_eq!(
@@ -41,15 +41,15 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
         "ourselves and the remote, once"
     );
 
-    fixture.input(Input::Established { conn: ConnId(1) });
-    fixture.input(Input::Established { conn: ConnId(1) });
+    fixture.input(MeshInput::Established { conn: ConnId(1) });
+    fixture.input(MeshInput::Established { conn: ConnId(1) });
     fixture.wait_until(3000);
     assert_eq!(fixture.sent_as_text(1), ["topology 10v2[1!]"]);
 }
 
 #[test]
 fn a_reachable_neighbour_receives_the_full_state_only_after_a_restart() {
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     let two = |version| summary(2, 2, version, &[1]);
     fixture.receive(1, topology(&[summary(1, 1, 2, &[OWN, 2]), two(1)]));
     fixture.wait_until(4000);
@@ -58,11 +58,11 @@ fn a_reachable_neighbour_receives_the_full_state_only_after_a_restart() {
     fixture.accept(2, 2);
     assert_eq!(fixture.sent_as_text(2), [""; 0]);
 
-    fixture.input(Input::Closed {
+    fixture.input(MeshInput::Closed {
         conn: ConnId(2),
         error: ConnectionError::other("x"),
     });
-    fixture.input(Input::HandshakeDone(Box::new(Fixture::handshake(
+    fixture.input(MeshInput::HandshakeDone(Box::new(MeshFixture::handshake(
         3, 2, 22, 3,
     ))));
     assert_eq!(fixture.sent_as_text(3).len(), 2, "another UID: restarted");
@@ -70,7 +70,7 @@ fn a_reachable_neighbour_receives_the_full_state_only_after_a_restart() {
 
 #[test]
 fn new_records_are_forwarded_but_not_to_their_sender() {
-    let mut fixture = Fixture::with_neighbours(2);
+    let mut fixture = MeshFixture::with_neighbours(2);
     fixture.receive(
         1,
         topology(&[summary(1, 1, 2, &[OWN, 3]), summary(3, 3, 1, &[1])]),
@@ -88,12 +88,12 @@ fn new_records_are_forwarded_but_not_to_their_sender() {
 
 #[test]
 fn discovered_peers_are_dialled_and_unreachable_ones_removed() {
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     fixture.receive(1, topology(&[summary(1, 1, 2, &[OWN, 3])]));
     assert!(
         fixture
             .wait_until(3200)
-            .contains(&Output::Dial { target: addr(3) })
+            .contains(&MeshOutput::Dial { target: addr(3) })
     );
     assert!(fixture.mesh.peer(name(3)).is_some(), "as a placeholder");
 
@@ -101,13 +101,13 @@ fn discovered_peers_are_dialled_and_unreachable_ones_removed() {
     assert!(
         fixture
             .wait_until(5000)
-            .contains(&Output::PeerRemoved(name(3)))
+            .contains(&MeshOutput::PeerRemoved(name(3)))
     );
 }
 
 #[test]
 fn records_of_an_earlier_process_are_replaced() {
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     fixture.receive(1, topology(&[summary(OWN, 55, 40, &[])]));
     fixture.wait_until(5000);
     assert_eq!(fixture.sent_as_text(1), ["topology 10v41[1!]"]);
@@ -127,7 +127,7 @@ fn records_of_an_earlier_process_are_replaced() {
 
 #[test]
 fn a_neighbour_with_a_lower_name_wins_a_contested_short_id() {
-    let mut fixture = Fixture::with_neighbours(1);
+    let mut fixture = MeshFixture::with_neighbours(1);
     let mut thief = summary(1, 1, 2, &[OWN]);
     thief.short_id = Some(short(0x123));
     let outputs = fixture.receive(1, topology(&[thief]));
@@ -135,14 +135,14 @@ fn a_neighbour_with_a_lower_name_wins_a_contested_short_id() {
     let new = outputs
         .iter()
         .find_map(|o| {
-            if let Output::OwnShortIdChanged(id) = o {
+            if let MeshOutput::OwnShortIdChanged(id) = o {
                 Some(*id)
             } else {
                 None
             }
         })
         .unwrap();
-    assert!(outputs.contains(&Output::ShortIdsChanged));
+    assert!(outputs.contains(&MeshOutput::ShortIdsChanged));
     assert_eq!(fixture.mesh.short_id_owner(short(0x123)), Some(name(1)));
     assert_eq!(
         (
@@ -158,10 +158,11 @@ fn a_neighbour_with_a_lower_name_wins_a_contested_short_id() {
 
 #[test]
 fn a_joining_peer_changes_a_duplicate_short_id_before_it_dials() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     fixture.accept(1, 1);
 
-    // Name 0x20 is higher than the local one, so by the general rule it would have to change (wire.md 1.4).
+    // Name 0x20 is higher than the local one, so by the general rule it would have to change
+    // (wire.md 1.4).
     let mut there = summary(0x20, 0x20, 1, &[1]);
     there.short_id = Some(short(0x123));
     let outputs = fixture.receive(
@@ -171,12 +172,12 @@ fn a_joining_peer_changes_a_duplicate_short_id_before_it_dials() {
 
     let moved = outputs
         .iter()
-        .any(|o| matches!(o, Output::OwnShortIdChanged(id) if *id != short(0x123)));
+        .any(|o| matches!(o, MeshOutput::OwnShortIdChanged(id) if *id != short(0x123)));
     assert!(moved && dialled(&outputs).is_empty(), "{outputs:?}");
     assert_eq!(fixture.mesh.short_id_of(name(0x20)), Some(short(0x123)));
 
     let announced = fixture.sent(1).into_iter().any(|message| match message {
-        Message::Gossip(e) if e.channel == "topology" => {
+        MeshMessage::Gossip(e) if e.channel == "topology" => {
             let peers = decode_topology(&e.payload, &mut 0).unwrap();
             peers
                 .iter()
@@ -197,7 +198,7 @@ fn a_joining_peer_changes_a_duplicate_short_id_before_it_dials() {
 
 #[test]
 fn a_large_topology_is_sent_in_several_messages() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     let all_names: Vec<u64> = (1..=900).filter(|n| *n != OWN).collect();
     fixture.accept(1, 1);
     fixture.receive(1, topology(&[summary(1, 1, 1, &[OWN, 2])]));
@@ -218,9 +219,9 @@ fn a_large_topology_is_sent_in_several_messages() {
         .poll_send(ConnId(5000), 7, &mut fixture.test_channel)
     {
         assert!(body.len() <= 5 << 20, "{}", body.len());
-        if let Some(Message::Gossip(e)) = Message::decode(&body)
+        if let Some(MeshMessage::Gossip(e)) = MeshMessage::decode(&body)
             .unwrap()
-            .filter(|m| matches!(m, Message::Gossip(e) if e.channel == "topology"))
+            .filter(|m| matches!(m, MeshMessage::Gossip(e) if e.channel == "topology"))
         {
             peers += decode_topology(&e.payload, &mut 0).unwrap().len();
             messages += 1;
@@ -233,7 +234,7 @@ fn a_large_topology_is_sent_in_several_messages() {
 
 #[test]
 fn news_from_many_neighbours_goes_on_together() {
-    let mut fixture = Fixture::with_neighbours(15);
+    let mut fixture = MeshFixture::with_neighbours(15);
     for peer in 1..=10 {
         fixture.receive(peer, topology(&[summary(peer, peer, 2, &[OWN])]));
     }
@@ -256,34 +257,37 @@ fn news_from_many_neighbours_goes_on_together() {
     );
 }
 
-fn is_request(message: &Message) -> bool {
-    let Message::Reconcile(bytes) = message else {
+fn is_request(message: &MeshMessage) -> bool {
+    let MeshMessage::Reconcile(bytes) = message else {
         return false;
     };
-    matches!(Packet::decode(bytes).unwrap().body, Body::Request(_))
+    matches!(
+        ReconcilePacket::decode(bytes).unwrap().body,
+        ReconcileBody::Request(_)
+    )
 }
 
 #[test]
 fn a_record_is_requested_again_when_its_connection_is_replaced() {
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     let versions = Versions::from([(7, Version { number: 3, tag: 0 })]);
-    let announcement = Packet {
+    let announcement = ReconcilePacket {
         channel: "topology".to_owned(),
         scope: 0,
-        body: Body::Announce {
+        body: ReconcileBody::Announce {
             origin: None,
             versions,
         },
     };
 
     for (conn, conn_uid) in [(1, 9), (2, 5)] {
-        let mut handshake = Fixture::handshake(conn, 1, 1, conn_uid);
+        let mut handshake = MeshFixture::handshake(conn, 1, 1, conn_uid);
         handshake
             .features
             .extra
             .insert(FEATURE.to_owned(), FEATURE_VALUE.to_owned());
-        fixture.input(Input::HandshakeDone(Box::new(handshake)));
-        fixture.receive(conn, Message::Reconcile(announcement.encode()));
+        fixture.input(MeshInput::HandshakeDone(Box::new(handshake)));
+        fixture.receive(conn, MeshMessage::Reconcile(announcement.encode()));
 
         assert!(
             fixture.sent(conn).iter().any(is_request),

@@ -10,32 +10,32 @@ fn punched() -> SocketAddr {
     "198.51.100.1:4000".parse().unwrap()
 }
 
-fn dials(outputs: &[Output]) -> usize {
-    let dial = Output::DialUdp { target: punched() };
+fn dials(outputs: &[MeshOutput]) -> usize {
+    let dial = MeshOutput::DialUdp { target: punched() };
     outputs.iter().filter(|output| **output == dial).count()
 }
 
-fn report(fixture: &mut Fixture, address: Option<SocketAddr>) {
-    fixture.input(Input::DirectAddress {
+fn report(fixture: &mut MeshFixture, address: Option<SocketAddr>) {
+    fixture.input(MeshInput::DirectAddress {
         peer: name(PEER),
         address,
     });
 }
 
-fn complete_dial(fixture: &mut Fixture, conn: u64) {
-    fixture.input(Input::HandshakeDone(Box::new(CompletedHandshake {
+fn complete_dial(fixture: &mut MeshFixture, conn: u64) {
+    fixture.input(MeshInput::HandshakeDone(Box::new(CompletedHandshake {
         outbound: true,
         dialled: Some(punched()),
         remote: punched(),
         is_over_udp: true,
-        ..Fixture::handshake(conn, PEER, PEER, conn)
+        ..MeshFixture::handshake(conn, PEER, PEER, conn)
     })));
 }
 
-fn relayed() -> Fixture {
-    let mut fixture = Fixture::new();
+fn relayed() -> MeshFixture {
+    let mut fixture = MeshFixture::new();
     fixture.accept(1, HUB);
-    fixture.input(Input::Established { conn: ConnId(1) });
+    fixture.input(MeshInput::Established { conn: ConnId(1) });
 
     let records = [
         summary(HUB, HUB, 1, &[OWN, PEER]),
@@ -45,7 +45,7 @@ fn relayed() -> Fixture {
     fixture
 }
 
-fn connected() -> Fixture {
+fn connected() -> MeshFixture {
     let mut fixture = relayed();
     report(&mut fixture, Some(punched()));
     complete_dial(&mut fixture, OVER_UDP);
@@ -57,9 +57,9 @@ fn connected() -> Fixture {
     fixture
 }
 
-fn rebooted() -> Fixture {
+fn rebooted() -> MeshFixture {
     let saved = connected().mesh.take_udp_addresses().unwrap();
-    let mut fixture = Fixture::new();
+    let mut fixture = MeshFixture::new();
     fixture.mesh.restore_udp_addresses(saved);
     fixture
 }
@@ -71,7 +71,7 @@ fn a_direct_address_is_dialled_with_back_off() {
     for due in [2000, 6000, 14_000] {
         assert_eq!(dials(&fixture.wait_until(due - 1)), 0);
         assert_eq!(dials(&fixture.wait_until(due)), 1);
-        fixture.input(Input::UdpDialFailed { target: punched() });
+        fixture.input(MeshInput::UdpDialFailed { target: punched() });
     }
 }
 
@@ -137,5 +137,5 @@ fn a_saved_address_is_not_dialled_while_a_coordinator_is_up() {
     fixture.accept(1, HUB);
     let outputs = fixture.wait_until(200_000);
     assert_eq!(dials(&outputs), 0);
-    assert!(outputs.contains(&Output::OpenUdp { target: punched() }));
+    assert!(outputs.contains(&MeshOutput::OpenUdp { target: punched() }));
 }

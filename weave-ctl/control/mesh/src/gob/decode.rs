@@ -1,19 +1,21 @@
-//! Decoder for gob streams from untrusted peers: time and memory are limited by the input size and by fixed
-//! limits.
+//! Decoder for gob streams from untrusted peers: time and memory are limited by the input size and
+//! by fixed limits.
 //!
-//! A stream is a sequence of type descriptors and values. `Decoder` remembers the descriptors, and uses them to turn each value into a `Value` tree.
+//! A stream is a sequence of type descriptors and values. `Decoder` remembers the descriptors, and
+//! uses them to turn each value into a `GobValue` tree.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::{GobError, Value};
+use super::{GobError, GobValue};
 use crate::sanitize::printable;
 
 /// Maximum nesting depth of a value (the deepest valid one, Paxos claims, has 6).
 pub const MAX_DEPTH: usize = 16;
 /// Maximum number of values at all levels of one top-level value, which limits its memory.
 pub const MAX_VALUES: usize = 1 << 20;
-/// Maximum number of descriptors in a stream, and of fields in a struct (IP allocation has 10 and 5).
+/// Maximum number of descriptors in a stream, and of fields in a struct (IP allocation has 10 and
+/// 5).
 const MAX_TYPES: usize = 128;
 /// First id of user-defined types (wire.md 3.3); lower ones are predefined by Go.
 const FIRST_USER_ID: i64 = 64;
@@ -26,7 +28,7 @@ const STRING: i64 = 6;
 
 /// Type descriptor with the ids of its parts.
 #[derive(Debug)]
-enum Wire<'a> {
+enum TypeDescriptor<'a> {
     Slice(i64),
     Map(i64, i64),
     Struct(Vec<(&'a str, i64)>),
@@ -35,8 +37,8 @@ enum Wire<'a> {
 /// Decoder for the values of one stream.
 #[derive(Debug)]
 pub struct Decoder<'a> {
-    input: Input<'a>,
-    types: BTreeMap<i64, Wire<'a>>,
+    input: GobInput<'a>,
+    types: BTreeMap<i64, TypeDescriptor<'a>>,
 }
 
 impl<'a> Decoder<'a> {
@@ -44,7 +46,7 @@ impl<'a> Decoder<'a> {
     #[must_use]
     pub fn new(input: &'a [u8]) -> Self {
         Self {
-            input: Input(input),
+            input: GobInput(input),
             types: BTreeMap::new(),
         }
     }
@@ -55,26 +57,26 @@ impl<'a> Decoder<'a> {
         self.input.0
     }
 
-    /// Returns the next value, or `None` at the end of the input. After an error the decoder must not be
-    /// used.
+    /// Returns the next value, or `None` at the end of the input. After an error the decoder must
+    /// not be used.
     ///
     /// # Errors
     /// Fails if the input is truncated or malformed, or exceeds the decoder's limits.
-    pub fn next_value(&mut self) -> Result<Option<Value<'a>>, GobError> {
+    pub fn next_value(&mut self) -> Result<Option<GobValue<'a>>, GobError> {
         while !self.input.0.is_empty() {
-            let mut message = Input(self.input.length_prefixed()?);
+            let mut message = GobInput(self.input.length_prefixed()?);
             let id = message.int()?;
             if id < 0 {
                 self.define(id.checked_neg().ok_or(GobError::Number)?, message)?;
                 continue;
             }
 
-            let is_struct = matches!(self.types.get(&id), Some(Wire::Struct(_)));
+            let is_struct = matches!(self.types.get(&id), Some(TypeDescriptor::Struct(_)));
             if !is_struct && message.uint()? != 0 {
                 return Err(GobError::Number);
             }
 
-            let mut body = Body {
+            let mut body = ValueMessage {
                 types: &self.types,
                 input: message,
                 budget: MAX_VALUES,
@@ -91,11 +93,11 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// Fails at the end of the input, and like [`Self::next_value`].
-    pub fn require(&mut self, what: &'static str) -> Result<Value<'a>, GobError> {
+    pub fn require(&mut self, what: &'static str) -> Result<GobValue<'a>, GobError> {
         self.next_value()?.ok_or(GobError::Missing(what))
     }
 
-    fn define(&mut self, id: i64, mut message: Input<'a>) -> Result<(), GobError> {
+    fn define(&mut self, id: i64, mut message: GobInput<'a>) -> Result<(), GobError> {
         let wire = descriptor(&mut message)?;
         message.end()?;
 
@@ -114,7 +116,7 @@ impl<'a> Decoder<'a> {
 }
 
 /// Decodes a `wireType` (wire.md 3.3): a struct with exactly one field set.
-fn descriptor<'a>(input: &mut Input<'a>) -> Result<Wire<'a>, GobError> {
+fn descriptor<'a>(input: &mut GobInput<'a>) -> Result<TypeDescriptor<'a>, GobError> {
     let mut wire = None;
     input.fields(|kind, input| {
         let mut fields = Vec::new();
@@ -131,9 +133,9 @@ fn descriptor<'a>(input: &mut Input<'a>) -> Result<Wire<'a>, GobError> {
         })?;
 
         let found = match kind {
-            2 => Wire::Slice(ids[0]),
-            3 => Wire::Struct(fields),
-            4 => Wire::Map(ids[0], ids[1]),
+            2 => TypeDescriptor::Slice(ids[0]),
+            3 => TypeDescriptor::Struct(fields),
+            4 => TypeDescriptor::Map(ids[0], ids[1]),
             _ => return Err(GobError::Descriptor),
         };
         match wire.replace(found) {
@@ -146,7 +148,7 @@ fn descriptor<'a>(input: &mut Input<'a>) -> Result<Wire<'a>, GobError> {
 }
 
 /// Skips the name and the id of a type: the id is known already, and names have no meaning.
-fn skip_common_type(input: &mut Input<'_>) -> Result<(), GobError> {
+fn skip_common_type(input: &mut GobInput<'_>) -> Result<(), GobError> {
     input.fields(|part, input| match part {
         1 => input.length_prefixed().map(drop),
         2 => input.int().map(drop),
@@ -154,7 +156,7 @@ fn skip_common_type(input: &mut Input<'_>) -> Result<(), GobError> {
     })
 }
 
-fn struct_fields<'a>(input: &mut Input<'a>) -> Result<Vec<(&'a str, i64)>, GobError> {
+fn struct_fields<'a>(input: &mut GobInput<'a>) -> Result<Vec<(&'a str, i64)>, GobError> {
     let count = input.count()?;
     if count > MAX_TYPES {
         return Err(GobError::TooMany);
@@ -179,22 +181,26 @@ fn struct_fields<'a>(input: &mut Input<'a>) -> Result<Vec<(&'a str, i64)>, GobEr
 }
 
 /// Message that contains one value.
-struct Body<'a, 't> {
-    types: &'t BTreeMap<i64, Wire<'a>>,
-    input: Input<'a>,
+struct ValueMessage<'a, 't> {
+    types: &'t BTreeMap<i64, TypeDescriptor<'a>>,
+    input: GobInput<'a>,
     /// Number of values that the message may still contain.
     budget: usize,
 }
 
-impl<'a> Body<'a, '_> {
-    fn value(&mut self, id: i64, depth: usize) -> Result<Value<'a>, GobError> {
+impl<'a> ValueMessage<'a, '_> {
+    fn value(&mut self, id: i64, depth: usize) -> Result<GobValue<'a>, GobError> {
         self.budget = self.budget.checked_sub(1).ok_or(GobError::TooMany)?;
         match id {
-            BOOL => return Ok(Value::Bool(self.input.uint()? != 0)),
-            INT => return Ok(Value::Int(self.input.int()?)),
-            UINT => return Ok(Value::Uint(self.input.uint()?)),
-            BYTES => return Ok(Value::Bytes(Cow::Borrowed(self.input.length_prefixed()?))),
-            STRING => return Ok(Value::String(printable(self.input.length_prefixed()?))),
+            BOOL => return Ok(GobValue::Bool(self.input.uint()? != 0)),
+            INT => return Ok(GobValue::Int(self.input.int()?)),
+            UINT => return Ok(GobValue::Uint(self.input.uint()?)),
+            BYTES => {
+                return Ok(GobValue::Bytes(Cow::Borrowed(
+                    self.input.length_prefixed()?,
+                )));
+            }
+            STRING => return Ok(GobValue::String(printable(self.input.length_prefixed()?))),
             _ => {}
         }
 
@@ -205,17 +211,17 @@ impl<'a> Body<'a, '_> {
         let types = self.types;
         let depth = depth + 1;
         match types.get(&id).ok_or(GobError::UnknownType(id))? {
-            Wire::Slice(element) => {
+            TypeDescriptor::Slice(element) => {
                 let items = (0..self.input.count()?).map(|_| self.value(*element, depth));
-                items.collect::<Result<_, _>>().map(Value::Slice)
+                items.collect::<Result<_, _>>().map(GobValue::Slice)
             }
-            Wire::Map(key, element) => {
+            TypeDescriptor::Map(key, element) => {
                 let count = self.input.count()?;
                 let pairs = (0..count)
                     .map(|_| Ok((self.value(*key, depth)?, self.value(*element, depth)?)));
-                pairs.collect::<Result<_, _>>().map(Value::Map)
+                pairs.collect::<Result<_, _>>().map(GobValue::Map)
             }
-            Wire::Struct(fields) => self.fields(fields, depth).map(Value::Struct),
+            TypeDescriptor::Struct(fields) => self.fields(fields, depth).map(GobValue::Struct),
         }
     }
 
@@ -223,8 +229,9 @@ impl<'a> Body<'a, '_> {
         &mut self,
         fields: &[(&'a str, i64)],
         depth: usize,
-    ) -> Result<Vec<(&'a str, Value<'a>)>, GobError> {
-        // The capacity is limited, because a type with many fields may have values that contain none of them.
+    ) -> Result<Vec<(&'a str, GobValue<'a>)>, GobError> {
+        // The capacity is limited, because a type with many fields may have values that contain
+        // none of them.
         let mut found = Vec::with_capacity(fields.len().min(8));
         let mut number = 0_u64;
         while self.input.next_field(&mut number)? {
@@ -244,9 +251,9 @@ impl<'a> Body<'a, '_> {
 
 /// Unread input.
 #[derive(Debug, Clone, Copy)]
-struct Input<'a>(&'a [u8]);
+struct GobInput<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> GobInput<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], GobError> {
         let (head, tail) = self.0.split_at_checked(count).ok_or(GobError::Truncated)?;
         self.0 = tail;
@@ -275,7 +282,8 @@ impl<'a> Input<'a> {
         Ok(if raw & 1 == 0 { magnitude } else { !magnitude })
     }
 
-    /// Reads an element count. Each element takes at least one byte, so a count above the remaining bytes is an error.
+    /// Reads an element count. Each element takes at least one byte, so a count above the remaining
+    /// bytes is an error.
     fn count(&mut self) -> Result<usize, GobError> {
         let count = usize::try_from(self.uint()?).ok();
         count
@@ -300,7 +308,8 @@ impl<'a> Input<'a> {
         Ok(())
     }
 
-    /// Advances `number` to that of the next field of a struct. Returns false at the end of the struct.
+    /// Advances `number` to that of the next field of a struct. Returns false at the end of the
+    /// struct.
     fn next_field(&mut self, number: &mut u64) -> Result<bool, GobError> {
         let delta = self.uint()?;
         *number = number.checked_add(delta).ok_or(GobError::Field)?;

@@ -1,13 +1,14 @@
-//! Encoder for gob streams: one stream, each type descriptor once, ids from 65 upward (wire.md 3.2, 3.3).
+//! Encoder for gob streams: one stream, each type descriptor once, ids from 65 upward (wire.md 3.2,
+//! 3.3).
 
-use super::Type;
+use super::GobType;
 
 const FIRST_ID: i64 = 65;
 
 /// Encodes a stream that contains only one map of strings.
 #[must_use]
 pub(crate) fn encode_strings<K: AsRef<str>, V: AsRef<str>>(pairs: &[(K, V)]) -> Vec<u8> {
-    encode(&Type::Map(&Type::String, &Type::String), |out| {
+    encode(&GobType::Map(&GobType::String, &GobType::String), |out| {
         put_uint(out, pairs.len() as u64);
         for (key, value) in pairs {
             put_bytes(out, key.as_ref().as_bytes());
@@ -17,7 +18,7 @@ pub(crate) fn encode_strings<K: AsRef<str>, V: AsRef<str>>(pairs: &[(K, V)]) -> 
 }
 
 /// Returns a stream with one value of type `ty`, which `write` writes.
-pub fn encode(ty: &Type, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+pub fn encode(ty: &GobType, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder.encode_with(ty, write);
     encoder.finish()
@@ -28,7 +29,7 @@ pub fn encode(ty: &Type, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 pub struct Encoder {
     out: Vec<u8>,
     /// Described types in the order of their ids.
-    types: Vec<Type>,
+    types: Vec<GobType>,
 }
 
 impl Encoder {
@@ -39,12 +40,12 @@ impl Encoder {
     }
 
     /// Appends a value that `write` encodes, which avoids a tree of values for large tables.
-    pub fn encode_with(&mut self, ty: &Type, write: impl FnOnce(&mut Vec<u8>)) {
+    pub fn encode_with(&mut self, ty: &GobType, write: impl FnOnce(&mut Vec<u8>)) {
         let id = self.id_of(ty);
 
         let mut message = Vec::new();
         put_int(&mut message, id);
-        if !matches!(ty, Type::Struct(..)) {
+        if !matches!(ty, GobType::Struct(..)) {
             message.push(0);
         }
         write(&mut message);
@@ -58,14 +59,14 @@ impl Encoder {
         self.out
     }
 
-    fn id_of(&mut self, ty: &Type) -> i64 {
+    fn id_of(&mut self, ty: &GobType) -> i64 {
         match ty {
-            Type::Bool => return 1,
-            Type::Int => return 2,
-            Type::Uint => return 3,
-            Type::Bytes => return 5,
-            Type::String => return 6,
-            Type::Slice(_) | Type::Map(..) | Type::Struct(..) => {}
+            GobType::Bool => return 1,
+            GobType::Int => return 2,
+            GobType::Uint => return 3,
+            GobType::Bytes => return 5,
+            GobType::String => return 6,
+            GobType::Slice(_) | GobType::Map(..) | GobType::Struct(..) => {}
         }
 
         if let Some(position) = self.types.iter().position(|known| known == ty) {
@@ -73,9 +74,11 @@ impl Encoder {
         }
 
         let wire = match ty {
-            Type::Slice(element) => (2, vec![("", self.id_of(element))]),
-            Type::Map(key, element) => (4, vec![("", self.id_of(key)), ("", self.id_of(element))]),
-            Type::Struct(_, fields) => (
+            GobType::Slice(element) => (2, vec![("", self.id_of(element))]),
+            GobType::Map(key, element) => {
+                (4, vec![("", self.id_of(key)), ("", self.id_of(element))])
+            }
+            GobType::Struct(_, fields) => (
                 3,
                 fields
                     .iter()
@@ -92,13 +95,14 @@ impl Encoder {
     }
 }
 
-/// Encoder for the fields of a struct, which must follow the order of its [`Type`]; zero fields are left out.
-pub struct Fields<'o> {
+/// Encoder for the fields of a struct, which must follow the order of its [`GobType`]; zero fields
+/// are left out.
+pub struct StructEncoder<'o> {
     out: &'o mut Vec<u8>,
     delta: u64,
 }
 
-impl<'o> Fields<'o> {
+impl<'o> StructEncoder<'o> {
     /// Starts a struct at the end of `out`.
     pub fn new(out: &'o mut Vec<u8>) -> Self {
         Self { out, delta: 0 }
@@ -154,10 +158,10 @@ impl<'o> Fields<'o> {
     pub fn child<T>(
         self,
         value: Option<T>,
-        write: impl FnOnce(Fields<'_>, T) -> Fields<'_>,
+        write: impl FnOnce(StructEncoder<'_>, T) -> StructEncoder<'_>,
     ) -> Self {
         self.field(value.is_some(), |out| {
-            value.map_or((), |value| write(Fields::new(out), value).end())
+            value.map_or((), |value| write(StructEncoder::new(out), value).end())
         })
     }
 
@@ -176,22 +180,24 @@ impl<'o> Fields<'o> {
     }
 }
 
-/// Encodes a type descriptor. The tuple contains the field number in `wireType` and the parts of the type.
-fn descriptor(ty: &Type, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<u8> {
+/// Encodes a type descriptor. The tuple contains the field number in `wireType` and the parts of
+/// the type.
+fn descriptor(ty: &GobType, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<u8> {
     let mut out = Vec::new();
     put_int(&mut out, -id);
 
-    // A descriptor is a struct with one field for each kind of type, which begins with the name and the ID.
+    // A descriptor is a struct with one field for each kind of type, which begins with the name and
+    // the ID.
     out.push(kind);
-    let name = if let Type::Struct(name, _) = ty {
+    let name = if let GobType::Struct(name, _) = ty {
         name
     } else {
         ""
     };
 
-    let fields = Fields::new(&mut out).field(true, |out| put_name_and_id(out, (name, id)));
+    let fields = StructEncoder::new(&mut out).field(true, |out| put_name_and_id(out, (name, id)));
     match ty {
-        Type::Struct(..) => fields.slice(parts.into_iter(), put_name_and_id),
+        GobType::Struct(..) => fields.slice(parts.into_iter(), put_name_and_id),
         _ => parts.iter().fold(fields, |fields, (_, id)| fields.int(*id)),
     }
     .end();
@@ -202,7 +208,7 @@ fn descriptor(ty: &Type, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<
 
 /// Appends the struct that describes a type or one of its fields.
 fn put_name_and_id(out: &mut Vec<u8>, (name, id): (&str, i64)) {
-    Fields::new(out).bytes(name.as_bytes()).int(id).end();
+    StructEncoder::new(out).bytes(name.as_bytes()).int(id).end();
 }
 
 /// Appends an unsigned number.

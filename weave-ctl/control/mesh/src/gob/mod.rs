@@ -1,7 +1,8 @@
 //! Subset of Go's `encoding/gob` that peers and Weave Net's database use (wire.md 3).
 //!
-//! Decoding follows the type descriptors in the stream and returns a [`Value`] tree that borrows from the
-//! input. Encoding follows a static [`Type`]. Fields are matched by name. All input sizes are limited.
+//! Decoding follows the type descriptors in the stream and returns a [`GobValue`] tree that borrows
+//! from the input. Encoding follows a static [`GobType`]. Fields are matched by name. All input
+//! sizes are limited.
 
 mod decode;
 mod encode;
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 pub use decode::{Decoder, MAX_DEPTH, MAX_VALUES};
 pub use encode::Encoder;
 pub(crate) use encode::encode_strings;
-pub use encode::{Fields, encode, put_bytes, put_uint};
+pub use encode::{StructEncoder, encode, put_bytes, put_uint};
 
 /// Error in a gob stream, or in a decoded value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +63,7 @@ pub enum GobError {
 /// static RANGES: Type = Type::Slice(&RANGE);
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Type {
+pub enum GobType {
     /// `bool`.
     Bool,
     /// Signed integer of any width.
@@ -74,44 +75,46 @@ pub enum Type {
     /// `string`.
     String,
     /// Slice of the inner type.
-    Slice(&'static Type),
+    Slice(&'static GobType),
     /// Map from the first type to the second.
-    Map(&'static Type, &'static Type),
+    Map(&'static GobType, &'static GobType),
     /// Struct: its name (informational), then its fields in order.
-    Struct(&'static str, &'static [(&'static str, Type)]),
+    Struct(&'static str, &'static [(&'static str, GobType)]),
 }
 
 /// Decoded value, or value to encode.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Value<'a> {
+pub enum GobValue<'a> {
     /// `bool`.
     Bool(bool),
     Int(i64),
     Uint(u64),
     Bytes(Cow<'a, [u8]>),
-    /// String. The decoder replaces invalid UTF-8, control characters and invisible characters by U+FFFD.
+    /// String. The decoder replaces invalid UTF-8, control characters and invisible characters by
+    /// U+FFFD.
     String(Cow<'a, str>),
-    Slice(Vec<Value<'a>>),
+    Slice(Vec<GobValue<'a>>),
     /// Map entries in the order of the stream. If keys repeat, the last one counts in Go.
-    Map(Vec<(Value<'a>, Value<'a>)>),
-    /// Fields by name, in any order. Fields that are left out are not encoded, which represents a nil map or
-    /// an absent optional struct; an empty `Map` is encoded as an empty map. Zero scalars and empty slices
-    /// are never encoded.
-    Struct(Vec<(&'a str, Value<'a>)>),
+    Map(Vec<(GobValue<'a>, GobValue<'a>)>),
+    /// Fields by name, in any order. Fields that are left out are not encoded, which represents a
+    /// nil map or an absent optional struct; an empty `Map` is encoded as an empty map. Zero
+    /// scalars and empty slices are never encoded.
+    Struct(Vec<(&'a str, GobValue<'a>)>),
 }
 
-static EMPTY: Value<'static> = Value::Struct(Vec::new());
+static EMPTY: GobValue<'static> = GobValue::Struct(Vec::new());
 
-/// Access to the fields of a struct. A missing field has the zero value of its kind. A field of another kind,
-/// or a value that is not a struct, causes [`GobError::WrongType`] with the field's name.
-impl<'a> Value<'a> {
+/// Access to the fields of a struct. A missing field has the zero value of its kind. A field of
+/// another kind, or a value that is not a struct, causes [`GobError::WrongType`] with the field's
+/// name.
+impl<'a> GobValue<'a> {
     /// Returns a field; `None` if missing (a nil map, an absent optional struct).
     ///
     /// # Errors
     /// [`GobError::WrongType`] if the value is not a struct.
-    pub fn get(&self, field: &'static str) -> Result<Option<&Value<'a>>, GobError> {
+    pub fn get(&self, field: &'static str) -> Result<Option<&GobValue<'a>>, GobError> {
         match self {
-            Value::Struct(fields) => Ok(fields
+            GobValue::Struct(fields) => Ok(fields
                 .iter()
                 .find(|(name, _)| *name == field)
                 .map(|(_, v)| v)),
@@ -126,7 +129,7 @@ impl<'a> Value<'a> {
     pub fn bool(&self, field: &'static str) -> Result<bool, GobError> {
         match self.get(field)? {
             None => Ok(false),
-            Some(Value::Bool(v)) => Ok(*v),
+            Some(GobValue::Bool(v)) => Ok(*v),
             Some(_) => Err(GobError::WrongType(field)),
         }
     }
@@ -138,7 +141,7 @@ impl<'a> Value<'a> {
     pub fn int(&self, field: &'static str) -> Result<i64, GobError> {
         match self.get(field)? {
             None => Ok(0),
-            Some(Value::Int(v)) => Ok(*v),
+            Some(GobValue::Int(v)) => Ok(*v),
             Some(_) => Err(GobError::WrongType(field)),
         }
     }
@@ -167,7 +170,7 @@ impl<'a> Value<'a> {
     ///
     /// # Errors
     /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
-    pub fn slice(&self, field: &'static str) -> Result<&[Value<'a>], GobError> {
+    pub fn slice(&self, field: &'static str) -> Result<&[GobValue<'a>], GobError> {
         self.get(field)?.map_or(Ok(&[]), |v| v.as_slice(field))
     }
 
@@ -176,18 +179,22 @@ impl<'a> Value<'a> {
     /// # Errors
     /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
     #[allow(clippy::type_complexity)]
-    pub fn map(&self, field: &'static str) -> Result<Option<&[(Value<'a>, Value<'a>)]>, GobError> {
+    pub fn map(
+        &self,
+        field: &'static str,
+    ) -> Result<Option<&[(GobValue<'a>, GobValue<'a>)]>, GobError> {
         self.get(field)?.map(|v| v.as_map(field)).transpose()
     }
 
-    /// Returns a struct field; a missing one has only zero fields. For an optional struct use [`Value::get`].
+    /// Returns a struct field; a missing one has only zero fields. For an optional struct use
+    /// [`GobValue::get`].
     ///
     /// # Errors
     /// [`GobError::WrongType`] if the value is not a struct, or the field has another type.
-    pub fn child(&self, field: &'static str) -> Result<&Value<'a>, GobError> {
+    pub fn child(&self, field: &'static str) -> Result<&GobValue<'a>, GobError> {
         match self.get(field)? {
             None => Ok(&EMPTY),
-            Some(v @ Value::Struct(_)) => Ok(v),
+            Some(v @ GobValue::Struct(_)) => Ok(v),
             Some(_) => Err(GobError::WrongType(field)),
         }
     }
@@ -198,7 +205,7 @@ impl<'a> Value<'a> {
     /// [`GobError::WrongType`] if the value is not an unsigned number.
     pub fn as_uint(&self, what: &'static str) -> Result<u64, GobError> {
         match self {
-            Value::Uint(v) => Ok(*v),
+            GobValue::Uint(v) => Ok(*v),
             _ => Err(GobError::WrongType(what)),
         }
     }
@@ -209,7 +216,7 @@ impl<'a> Value<'a> {
     /// [`GobError::WrongType`] if the value is not a string.
     pub fn as_str(&self, what: &'static str) -> Result<&str, GobError> {
         match self {
-            Value::String(v) => Ok(v),
+            GobValue::String(v) => Ok(v),
             _ => Err(GobError::WrongType(what)),
         }
     }
@@ -217,7 +224,7 @@ impl<'a> Value<'a> {
     /// Returns a byte slice; `what` names the value in the error.
     pub(crate) fn as_bytes(&self, what: &'static str) -> Result<&[u8], GobError> {
         match self {
-            Value::Bytes(v) => Ok(v),
+            GobValue::Bytes(v) => Ok(v),
             _ => Err(GobError::WrongType(what)),
         }
     }
@@ -226,9 +233,9 @@ impl<'a> Value<'a> {
     ///
     /// # Errors
     /// [`GobError::WrongType`] if the value is not a slice.
-    pub fn as_slice(&self, what: &'static str) -> Result<&[Value<'a>], GobError> {
+    pub fn as_slice(&self, what: &'static str) -> Result<&[GobValue<'a>], GobError> {
         match self {
-            Value::Slice(v) => Ok(v),
+            GobValue::Slice(v) => Ok(v),
             _ => Err(GobError::WrongType(what)),
         }
     }
@@ -237,14 +244,15 @@ impl<'a> Value<'a> {
     ///
     /// # Errors
     /// [`GobError::WrongType`] if the value is not a map.
-    pub fn as_map(&self, what: &'static str) -> Result<&[(Value<'a>, Value<'a>)], GobError> {
+    pub fn as_map(&self, what: &'static str) -> Result<&[(GobValue<'a>, GobValue<'a>)], GobError> {
         match self {
-            Value::Map(v) => Ok(v),
+            GobValue::Map(v) => Ok(v),
             _ => Err(GobError::WrongType(what)),
         }
     }
 
-    /// Returns a map of strings; `what` names the value in the error. If keys repeat, the last one counts.
+    /// Returns a map of strings; `what` names the value in the error. If keys repeat, the last one
+    /// counts.
     pub(crate) fn as_strings(&self, what: &'static str) -> Result<BTreeMap<&str, &str>, GobError> {
         let pairs = self.as_map(what)?.iter();
         pairs

@@ -7,28 +7,28 @@ use weave_testkit::{unhex, vector};
 use super::encode::put_int;
 use super::*;
 
-fn all(stream: &[u8]) -> Result<Vec<Value<'_>>, GobError> {
+fn all(stream: &[u8]) -> Result<Vec<GobValue<'_>>, GobError> {
     let mut decoder = Decoder::new(stream);
     std::iter::from_fn(|| decoder.next_value().transpose()).collect()
 }
 
-fn single_value(stream: &[u8]) -> Value<'_> {
+fn single_value(stream: &[u8]) -> GobValue<'_> {
     let mut values = all(stream).unwrap();
     assert_eq!(values.len(), 1);
     values.remove(0)
 }
 
 /// Formats a value as compact text, for comparison with the specification.
-fn show(value: &Value<'_>) -> String {
+fn show(value: &GobValue<'_>) -> String {
     let list = |parts: Vec<String>| parts.join(" ");
     match value {
-        Value::Bool(v) => v.to_string(),
-        Value::Int(v) => format!("{v:+}"),
-        Value::Uint(v) => format!("{v:x}"),
-        Value::Bytes(v) => format!("{v:02x?}"),
-        Value::String(v) => format!("{v:?}"),
-        Value::Slice(v) => format!("[{}]", list(v.iter().map(show).collect())),
-        Value::Map(v) => {
+        GobValue::Bool(v) => v.to_string(),
+        GobValue::Int(v) => format!("{v:+}"),
+        GobValue::Uint(v) => format!("{v:x}"),
+        GobValue::Bytes(v) => format!("{v:02x?}"),
+        GobValue::String(v) => format!("{v:?}"),
+        GobValue::Slice(v) => format!("[{}]", list(v.iter().map(show).collect())),
+        GobValue::Map(v) => {
             format!(
                 "{{{}}}",
                 list(
@@ -38,7 +38,7 @@ fn show(value: &Value<'_>) -> String {
                 )
             )
         }
-        Value::Struct(v) => {
+        GobValue::Struct(v) => {
             format!(
                 "({})",
                 list(v.iter().map(|(k, v)| format!("{k}={}", show(v))).collect())
@@ -47,90 +47,95 @@ fn show(value: &Value<'_>) -> String {
     }
 }
 
-static UINTS: Type = Type::Slice(&Type::Uint);
-static NODE: Type = Type::Struct("NodeID", &[("Name", Type::Uint), ("UID", Type::Uint)]);
-static PROPOSAL: Type = Type::Struct("", &[("Round", Type::Uint), ("Proposer", NODE)]);
-static CLAIMS: Type = Type::Struct(
+static UINTS: GobType = GobType::Slice(&GobType::Uint);
+static NODE: GobType =
+    GobType::Struct("NodeID", &[("Name", GobType::Uint), ("UID", GobType::Uint)]);
+static PROPOSAL: GobType = GobType::Struct("", &[("Round", GobType::Uint), ("Proposer", NODE)]);
+static CLAIMS: GobType = GobType::Struct(
     "NodeClaims",
     &[
         ("Promise", PROPOSAL),
         ("Accepted", PROPOSAL),
         (
             "AcceptedVal",
-            Type::Struct(
+            GobType::Struct(
                 "",
-                &[("Value", Type::Slice(&Type::Uint)), ("Origin", PROPOSAL)],
+                &[
+                    ("Value", GobType::Slice(&GobType::Uint)),
+                    ("Origin", PROPOSAL),
+                ],
             ),
         ),
     ],
 );
-static ENTRIES: Type = Type::Slice(&Type::Struct(
+static ENTRIES: GobType = GobType::Slice(&GobType::Struct(
     "entry",
     &[
-        ("Token", Type::Uint),
-        ("Peer", Type::Uint),
-        ("Version", Type::Uint),
-        ("Free", Type::Uint),
+        ("Token", GobType::Uint),
+        ("Peer", GobType::Uint),
+        ("Version", GobType::Uint),
+        ("Free", GobType::Uint),
     ],
 ));
-static RING: Type = Type::Struct(
+static RING: GobType = GobType::Struct(
     "Ring",
     &[
-        ("Start", Type::Uint),
-        ("End", Type::Uint),
-        ("Peer", Type::Uint),
+        ("Start", GobType::Uint),
+        ("End", GobType::Uint),
+        ("Peer", GobType::Uint),
         ("Entries", ENTRIES),
         ("Seeds", UINTS),
     ],
 );
-static STATE: Type = Type::Struct(
+static STATE: GobType = GobType::Struct(
     "gossipState",
     &[
-        ("Now", Type::Int),
-        ("Nicknames", Type::Map(&Type::Uint, &Type::String)),
-        ("Paxos", Type::Map(&NODE, &CLAIMS)),
+        ("Now", GobType::Int),
+        ("Nicknames", GobType::Map(&GobType::Uint, &GobType::String)),
+        ("Paxos", GobType::Map(&NODE, &CLAIMS)),
         ("Ring", RING),
     ],
 );
-static RANGE: Type = Type::Struct("Range", &[("Start", Type::Uint), ("End", Type::Uint)]);
-static DNS: Type = Type::Struct(
+static RANGE: GobType =
+    GobType::Struct("Range", &[("Start", GobType::Uint), ("End", GobType::Uint)]);
+static DNS: GobType = GobType::Struct(
     "GossipData",
     &[
-        ("Timestamp", Type::Int),
+        ("Timestamp", GobType::Int),
         (
             "Entries",
-            Type::Slice(&Type::Struct(
+            GobType::Slice(&GobType::Struct(
                 "Entry",
                 &[
-                    ("ContainerID", Type::String),
-                    ("Origin", Type::Uint),
-                    ("Addr", Type::Uint),
-                    ("Hostname", Type::String),
-                    ("Version", Type::Int),
-                    ("Tombstone", Type::Int),
+                    ("ContainerID", GobType::String),
+                    ("Origin", GobType::Uint),
+                    ("Addr", GobType::Uint),
+                    ("Hostname", GobType::String),
+                    ("Version", GobType::Int),
+                    ("Tombstone", GobType::Int),
                 ],
             )),
         ),
     ],
 );
-static OWNED: Type = Type::Map(
-    &Type::String,
-    &Type::Struct(
+static OWNED: GobType = GobType::Map(
+    &GobType::String,
+    &GobType::Struct(
         "ownedData",
         &[
-            ("IsContainer", Type::Bool),
+            ("IsContainer", GobType::Bool),
             (
                 "Cidrs",
-                Type::Slice(&Type::Struct(
+                GobType::Slice(&GobType::Struct(
                     "CIDR",
-                    &[("Addr", Type::Uint), ("PrefixLen", Type::Int)],
+                    &[("Addr", GobType::Uint), ("PrefixLen", GobType::Int)],
                 )),
             ),
         ],
     ),
 );
-static STRINGS: Type = Type::Slice(&Type::String);
-static FEATURES: Type = Type::Map(&Type::String, &Type::String);
+static STRINGS: GobType = GobType::Slice(&GobType::String);
+static FEATURES: GobType = GobType::Map(&GobType::String, &GobType::String);
 
 #[test]
 fn vectors_of_the_specification_decode() {
@@ -161,8 +166,8 @@ fn vectors_of_the_specification_decode() {
         ("ipam-observer", STATE, format!("({head})")),
         ("ipam-range", RANGE, "(Start=a200000 End=a300000)".into()),
         ("range-32", RANGE, "(Start=a200000 End=a200004)".into()),
-        ("db-peername", Type::Uint, "8a3e3e3e3e3e".into()),
-        ("db-flag", Type::String, "\"ok\"".into()),
+        ("db-peername", GobType::Uint, "8a3e3e3e3e3e".into()),
+        ("db-flag", GobType::String, "\"ok\"".into()),
         ("db-direct-peers", STRINGS, "[\"10.0.0.1\"]".into()),
         (
             "db-owned",
@@ -217,7 +222,7 @@ fn fields_are_read_by_name_and_kind() {
     assert_eq!(value.uint("Version"), Ok(0));
     assert_eq!(value.str("UID"), Err(GobError::WrongType("UID")));
     assert_eq!(value.child("None").unwrap().bool("x"), Ok(false));
-    assert_eq!(Value::Uint(1).int("x"), Err(GobError::WrongType("x")));
+    assert_eq!(GobValue::Uint(1).int("x"), Err(GobError::WrongType("x")));
 }
 
 #[test]
@@ -226,29 +231,29 @@ fn consecutive_values_share_descriptors() {
     let values = all(&stream).unwrap();
     assert_eq!(values.len(), 4);
     assert_eq!(values[2].str("NickName"), Ok("host2"));
-    assert_eq!(values[3], Value::Slice(vec![]));
+    assert_eq!(values[3], GobValue::Slice(vec![]));
 }
 
 #[test]
 fn numbers_have_the_shortest_form() {
     for (value, hex) in [
-        (Value::Uint(0), "03 06 00 00"),
-        (Value::Uint(5), "03 06 00 05"),
-        (Value::Uint(127), "03 06 00 7f"),
-        (Value::Uint(128), "04 06 00 ff80"),
-        (Value::Uint(0x123), "05 06 00 fe0123"),
-        (Value::Uint(u64::MAX), "0b 06 00 f8ffffffffffffffff"),
-        (Value::Int(5), "03 04 00 0a"),
-        (Value::Int(-1), "03 04 00 01"),
-        (Value::Int(-65), "04 04 00 ff81"),
-        (Value::Int(65), "04 04 00 ff82"),
-        (Value::Int(i64::MIN), "0b 04 00 f8ffffffffffffffff"),
-        (Value::Int(i64::MAX), "0b 04 00 f8fffffffffffffffe"),
+        (GobValue::Uint(0), "03 06 00 00"),
+        (GobValue::Uint(5), "03 06 00 05"),
+        (GobValue::Uint(127), "03 06 00 7f"),
+        (GobValue::Uint(128), "04 06 00 ff80"),
+        (GobValue::Uint(0x123), "05 06 00 fe0123"),
+        (GobValue::Uint(u64::MAX), "0b 06 00 f8ffffffffffffffff"),
+        (GobValue::Int(5), "03 04 00 0a"),
+        (GobValue::Int(-1), "03 04 00 01"),
+        (GobValue::Int(-65), "04 04 00 ff81"),
+        (GobValue::Int(65), "04 04 00 ff82"),
+        (GobValue::Int(i64::MIN), "0b 04 00 f8ffffffffffffffff"),
+        (GobValue::Int(i64::MAX), "0b 04 00 f8fffffffffffffffe"),
     ] {
-        let ty = if matches!(value, Value::Int(_)) {
-            Type::Int
+        let ty = if matches!(value, GobValue::Int(_)) {
+            GobType::Int
         } else {
-            Type::Uint
+            GobType::Uint
         };
         let mut encoder = Encoder::new();
         encoder.encode(&ty, &value);
@@ -334,8 +339,8 @@ fn the_number_of_values_is_bounded() {
     // A slice of empty structs: one byte each.
     let mut encoder = Encoder::new();
     encoder.encode(
-        &Type::Slice(&Type::Struct("", &[("A", Type::Uint)])),
-        &Value::Slice(vec![Value::Struct(vec![]); MAX_VALUES]),
+        &GobType::Slice(&GobType::Struct("", &[("A", GobType::Uint)])),
+        &GobValue::Slice(vec![GobValue::Struct(vec![]); MAX_VALUES]),
     );
     assert_eq!(all(&encoder.finish()), Err(GobError::TooMany));
 }
@@ -344,18 +349,18 @@ fn the_number_of_values_is_bounded() {
 fn invalid_utf8_is_replaced() {
     assert_eq!(
         single_value(&unhex("05 0c 00 02 ff61")),
-        Value::String("\u{fffd}a".into())
+        GobValue::String("\u{fffd}a".into())
     );
 }
 
-fn entry() -> impl Strategy<Value = Value<'static>> {
+fn entry() -> impl Strategy<Value = GobValue<'static>> {
     (any::<u64>(), any::<u64>(), 0..3_u64).prop_map(|(token, peer, version)| {
         let fields = [("Token", token), ("Peer", peer), ("Version", version)];
-        Value::Struct(
+        GobValue::Struct(
             fields
                 .into_iter()
                 .filter(|(_, v)| *v != 0)
-                .map(|(name, v)| (name, Value::Uint(v)))
+                .map(|(name, v)| (name, GobValue::Uint(v)))
                 .collect(),
         )
     })
@@ -365,12 +370,12 @@ proptest! {
     #[test]
     fn rings_round_trip(entries in prop::collection::vec(entry(), 1..20), now in any::<i64>(),
                        names in prop::collection::vec((any::<u64>(), "[^\\pC\\p{Zl}\\p{Zp}]{0,9}"), 0..5)) {
-        let mut fields = vec![("Now", Value::Int(now))];
+        let mut fields = vec![("Now", GobValue::Int(now))];
         fields.retain(|_| now != 0);
-        let names = names.into_iter().map(|(n, s)| (Value::Uint(n), Value::String(s.into()))).collect();
-        fields.push(("Nicknames", Value::Map(names)));
-        fields.push(("Ring", Value::Struct(vec![("Entries", Value::Slice(entries))])));
-        let value = Value::Struct(fields);
+        let names = names.into_iter().map(|(n, s)| (GobValue::Uint(n), GobValue::String(s.into()))).collect();
+        fields.push(("Nicknames", GobValue::Map(names)));
+        fields.push(("Ring", GobValue::Struct(vec![("Entries", GobValue::Slice(entries))])));
+        let value = GobValue::Struct(fields);
 
         let mut encoder = Encoder::new();
         encoder.encode(&STATE, &value);
@@ -397,32 +402,32 @@ proptest! {
 
 impl Encoder {
     /// Appends any value, also one that no peer would send.
-    pub(crate) fn encode(&mut self, ty: &Type, value: &Value<'_>) {
+    pub(crate) fn encode(&mut self, ty: &GobType, value: &GobValue<'_>) {
         self.encode_with(ty, |out| put_value(out, ty, value));
     }
 }
 
-fn put_value(out: &mut Vec<u8>, ty: &Type, value: &Value<'_>) {
+fn put_value(out: &mut Vec<u8>, ty: &GobType, value: &GobValue<'_>) {
     match (ty, value) {
-        (Type::Bool, Value::Bool(v)) => out.push(u8::from(*v)),
-        (Type::Int, Value::Int(v)) => put_int(out, *v),
-        (Type::Uint, Value::Uint(v)) => put_uint(out, *v),
-        (Type::Bytes, Value::Bytes(v)) => put_bytes(out, v),
-        (Type::String, Value::String(v)) => put_bytes(out, v.as_bytes()),
-        (Type::Slice(element), Value::Slice(values)) => {
+        (GobType::Bool, GobValue::Bool(v)) => out.push(u8::from(*v)),
+        (GobType::Int, GobValue::Int(v)) => put_int(out, *v),
+        (GobType::Uint, GobValue::Uint(v)) => put_uint(out, *v),
+        (GobType::Bytes, GobValue::Bytes(v)) => put_bytes(out, v),
+        (GobType::String, GobValue::String(v)) => put_bytes(out, v.as_bytes()),
+        (GobType::Slice(element), GobValue::Slice(values)) => {
             put_uint(out, values.len() as u64);
             for v in values {
                 put_value(out, element, v);
             }
         }
-        (Type::Map(key, element), Value::Map(pairs)) => {
+        (GobType::Map(key, element), GobValue::Map(pairs)) => {
             put_uint(out, pairs.len() as u64);
             for (k, v) in pairs {
                 put_value(out, key, k);
                 put_value(out, element, v);
             }
         }
-        (Type::Struct(_, fields), Value::Struct(values)) => put_fields(out, fields, values),
+        (GobType::Struct(_, fields), GobValue::Struct(values)) => put_fields(out, fields, values),
         _ => {
             debug_assert!(false, "{value:?} is not a {ty:?}");
             // This byte encodes the zero value of every type.
@@ -431,7 +436,7 @@ fn put_value(out: &mut Vec<u8>, ty: &Type, value: &Value<'_>) {
     }
 }
 
-fn put_fields(out: &mut Vec<u8>, fields: &[(&str, Type)], values: &[(&str, Value<'_>)]) {
+fn put_fields(out: &mut Vec<u8>, fields: &[(&str, GobType)], values: &[(&str, GobValue<'_>)]) {
     debug_assert!(
         values
             .iter()
@@ -452,16 +457,16 @@ fn put_fields(out: &mut Vec<u8>, fields: &[(&str, Type)], values: &[(&str, Value
     out.push(0);
 }
 
-/// Returns whether a field is left out: zero fields are, but present structs and maps are always encoded
-/// (wire.md 3.1).
-fn is_omitted(value: &Value<'_>) -> bool {
+/// Returns whether a field is left out: zero fields are, but present structs and maps are always
+/// encoded (wire.md 3.1).
+fn is_omitted(value: &GobValue<'_>) -> bool {
     match value {
-        Value::Bool(v) => !v,
-        Value::Int(v) => *v == 0,
-        Value::Uint(v) => *v == 0,
-        Value::Bytes(v) => v.is_empty(),
-        Value::String(v) => v.is_empty(),
-        Value::Slice(v) => v.is_empty(),
-        Value::Map(_) | Value::Struct(_) => false,
+        GobValue::Bool(v) => !v,
+        GobValue::Int(v) => *v == 0,
+        GobValue::Uint(v) => *v == 0,
+        GobValue::Bytes(v) => v.is_empty(),
+        GobValue::String(v) => v.is_empty(),
+        GobValue::Slice(v) => v.is_empty(),
+        GobValue::Map(_) | GobValue::Struct(_) => false,
     }
 }

@@ -1,6 +1,8 @@
 //! Exchange of gossip records between two neighbours that support reconciliation.
 //!
-//! Neighbours compare digests, list the versions in the buckets that differ, and then send or request the missing records. `PendingRequests` tracks each request, so that another neighbour can be asked after a timeout.
+//! Neighbours compare digests, list the versions in the buckets that differ, and then send or
+//! request the missing records. `PendingRequests` tracks each request, so that another neighbour
+//! can be asked after a timeout.
 
 mod received;
 
@@ -11,15 +13,15 @@ use std::time::Duration;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::pending::{DigestSize, Listing, MAX_KEYS, PendingMessages};
-use super::wire::{Body, List, Packet};
+use super::pending::{BucketListing, DigestSize, MAX_KEYS, PendingMessages};
+use super::wire::{ReconcileBody, ReconcilePacket, VersionList};
 use super::{Version, Versions, buckets_for, differing_buckets, digest, in_buckets, topology};
 use crate::ConnId;
 use crate::channel::{Channels, GossipData};
-use crate::core::{Call, Mesh};
+use crate::core::{Mesh, MeshCall};
 use crate::gossip::TOPOLOGY;
-use crate::message::Message;
-use crate::queue::{Item, Slot};
+use crate::message::MeshMessage;
+use crate::queue::{QueueItem, QueueSlot};
 
 /// Timeout of a request, after which another neighbour is asked for the same record.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -30,7 +32,7 @@ const MAX_RECORDS_BYTES: usize = 256 << 10;
 
 /// Pending request for a record.
 #[derive(Debug)]
-pub(crate) struct Request {
+pub(crate) struct RecordRequest {
     version: Version,
     until: Now,
     /// Connection on which the record was requested.
@@ -44,9 +46,9 @@ pub(crate) struct Request {
 /// Pending requests by channel and key.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
-    table: BTreeMap<(Arc<str>, u64), Request>,
-    /// Channels whose full state was requested because of a broadcast, with the originator of that broadcast: new data
-    /// in the state is forwarded along the originator's tree.
+    table: BTreeMap<(Arc<str>, u64), RecordRequest>,
+    /// Channels whose full state was requested because of a broadcast, with the originator of that
+    /// broadcast: new data in the state is forwarded along the originator's tree.
     full_states: BTreeMap<Arc<str>, PeerName>,
     /// Time of the next check for timeouts.
     pub(crate) check: Option<Now>,
@@ -71,7 +73,7 @@ const PLAIN: ChannelRules = ChannelRules {
 
 /// Neighbour with which a channel is being reconciled, and that channel.
 #[derive(Clone, Copy)]
-struct Exchange<'a> {
+struct ReconcileExchange<'a> {
     conn: ConnId,
     neighbour: PeerName,
     channel: &'a Arc<str>,
@@ -79,7 +81,7 @@ struct Exchange<'a> {
 }
 
 /// Tells a channel that this neighbour has no newer records.
-fn notify_up_to_date(call: &mut Call<'_>, channel: &str, neighbour: PeerName) {
+fn notify_up_to_date(call: &mut MeshCall<'_>, channel: &str, neighbour: PeerName) {
     if let Some(records) = call.channels.get(channel).and_then(|c| c.reconcile()) {
         records.up_to_date(neighbour);
     }
@@ -145,45 +147,51 @@ impl Mesh {
             .unwrap_or_default()
     }
 
-    /// Wraps data of a local channel, with the keys of the changed records if the channel reconciles.
-    pub(crate) fn make_item(&self, call: &mut Call<'_>, channel: &str, data: GossipData) -> Item {
+    /// Wraps data of a local channel, with the keys of the changed records if the channel
+    /// reconciles.
+    pub(crate) fn make_item(
+        &self,
+        call: &mut MeshCall<'_>,
+        channel: &str,
+        data: GossipData,
+    ) -> QueueItem {
         match call.channels.get(channel).and_then(|c| c.reconcile()) {
-            Some(records) => Item::Changes(data, records.changed()),
-            None => Item::Data(data),
+            Some(records) => QueueItem::Changes(data, records.changed()),
+            None => QueueItem::Data(data),
         }
     }
 
-    /// Converts an item for a neighbour that reconciles: a full state becomes a digest, and changes become an
-    /// announcement. Other items are returned unchanged.
+    /// Converts an item for a neighbour that reconciles: a full state becomes a digest, and changes
+    /// become an announcement. Other items are returned unchanged.
     pub(crate) fn translate(
         &self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         channel: &str,
-        slot: Slot,
-        item: Item,
-    ) -> Item {
+        slot: QueueSlot,
+        item: QueueItem,
+    ) -> QueueItem {
         let reconciles = rules(call.channels, channel).is_some();
         let origin = match slot {
-            Slot::Broadcast(origin) => Some(origin),
+            QueueSlot::Broadcast(origin) => Some(origin),
             _ => None,
         };
 
         let mut pending = PendingMessages::default();
         match item {
-            Item::AllPeers if origin.is_none() => pending.digest = Some(DigestSize::Short),
-            Item::Peers(names) if origin.is_none() => {
+            QueueItem::AllPeers if origin.is_none() => pending.digest = Some(DigestSize::Short),
+            QueueItem::Peers(names) if origin.is_none() => {
                 pending.announce = names.iter().map(|name| (name.as_u64(), None)).collect()
             }
-            Item::Changes(_, keys) if reconciles => {
+            QueueItem::Changes(_, keys) if reconciles => {
                 pending.announce = keys.iter().map(|key| (*key, origin)).collect()
             }
-            Item::Data(_) if reconciles && origin.is_none() => {
+            QueueItem::Data(_) if reconciles && origin.is_none() => {
                 pending.digest = Some(DigestSize::Short)
             }
             other => return other,
         }
 
-        Item::PendingMessages(pending)
+        QueueItem::PendingMessages(pending)
     }
 
     /// Queues reconcile messages for a neighbour.
@@ -196,8 +204,8 @@ impl Mesh {
         let mut pending = PendingMessages::default();
         add(&mut pending);
         if !pending.is_empty() {
-            let key = (Arc::clone(channel), Slot::Reconcile);
-            self.put_item(conn, key, Item::PendingMessages(pending), None);
+            let key = (Arc::clone(channel), QueueSlot::Reconcile);
+            self.put_item(conn, key, QueueItem::PendingMessages(pending), None);
         }
     }
 
@@ -223,7 +231,7 @@ impl Mesh {
         };
         self.queue_reconcile(conn, channel, |queued| *queued = pending);
 
-        let packet = Packet {
+        let packet = ReconcilePacket {
             channel: channel.to_string(),
             scope,
             body,
@@ -233,7 +241,7 @@ impl Mesh {
         self.statistics
             .traffic
             .reconcile(channel, &packet.body, bytes.len());
-        Some(Message::Reconcile(bytes).encode())
+        Some(MeshMessage::Reconcile(bytes).encode())
     }
 
     fn next_part(
@@ -243,23 +251,23 @@ impl Mesh {
         channel: &str,
         atomic: bool,
         pending: &mut PendingMessages,
-    ) -> Option<Body> {
+    ) -> Option<ReconcileBody> {
         if std::mem::take(&mut pending.full) {
-            return Some(Body::Full);
+            return Some(ReconcileBody::Full);
         }
 
         if !pending.request.is_empty() {
-            return Some(Body::Request(std::mem::take(&mut pending.request)));
+            return Some(ReconcileBody::Request(std::mem::take(&mut pending.request)));
         }
 
-        if let Some(Listing {
+        if let Some(BucketListing {
             buckets,
             mask,
             reply,
         }) = pending.list.take()
         {
             let versions = self.versions(channels, channel);
-            return Some(Body::List(List {
+            return Some(ReconcileBody::List(VersionList {
                 buckets,
                 hashes: atomic.then(|| digest(&versions, buckets)),
                 mask,
@@ -273,7 +281,7 @@ impl Mesh {
             let versions: Versions = keys
                 .filter_map(|(key, _)| Some((key, self.record_version(channels, channel, key)?)))
                 .collect();
-            return (!versions.is_empty()).then_some(Body::Announce { origin, versions });
+            return (!versions.is_empty()).then_some(ReconcileBody::Announce { origin, versions });
         }
 
         if let Some(size) = pending.digest.take() {
@@ -284,22 +292,23 @@ impl Mesh {
                     digest(&versions, buckets_for(versions.len()))
                 }
             };
-            return Some(Body::Digest { clock, hashes });
+            return Some(ReconcileBody::Digest { clock, hashes });
         }
 
         let payload = self.records(channels, channel, &mut pending.records, MAX_RECORDS_BYTES);
-        (!payload.is_empty()).then_some(Body::Records(payload))
+        (!payload.is_empty()).then_some(ReconcileBody::Records(payload))
     }
 
-    /// Handles a reconcile message (tag 17). Invalid messages are counted and do not close the connection.
-    pub(crate) fn on_reconcile(&mut self, call: &mut Call<'_>, conn: ConnId, payload: &[u8]) {
+    /// Handles a reconcile message (tag 17). Invalid messages are counted and do not close the
+    /// connection.
+    pub(crate) fn on_reconcile(&mut self, call: &mut MeshCall<'_>, conn: ConnId, payload: &[u8]) {
         let connection = self.connections.get(conn).filter(|c| c.reconciles);
         let Some(from) = connection.map(|c| c.remote) else {
             self.statistics.counters.reconcile_skipped += 1;
             return;
         };
 
-        let packet = match Packet::decode(payload) {
+        let packet = match ReconcilePacket::decode(payload) {
             Ok(packet) => packet,
             Err(error) => {
                 tracing::debug!(%conn, %error, "skipping a reconcile message");
@@ -313,22 +322,24 @@ impl Mesh {
             .received(&packet.channel, payload.len());
 
         let channel: Arc<str> = packet.channel.as_str().into();
-        if packet.body == Body::Full {
+        if packet.body == ReconcileBody::Full {
             self.send_full(call, conn, &channel);
             return;
         }
 
         let Some(rules) = rules(call.channels, &channel).filter(|m| m.scope == packet.scope) else {
-            // Single records are of no use here, so the full state is requested. An unknown channel needs it as well:
-            // full states can be relayed without decoding.
+            // Single records are of no use here, so the full state is requested. An unknown channel
+            // needs it as well: full states can be relayed without decoding.
             let ours = packet.channel == TOPOLOGY || call.channels.get(&channel).is_some();
             let full = ours || self.relayed_channel_name(call.now, &channel).is_some();
             let is_state = matches!(
                 packet.body,
-                Body::Digest { .. } | Body::List(_) | Body::Announce { .. }
+                ReconcileBody::Digest { .. }
+                    | ReconcileBody::List(_)
+                    | ReconcileBody::Announce { .. }
             );
             if full && is_state {
-                if let Body::Announce {
+                if let ReconcileBody::Announce {
                     origin: Some(origin),
                     ..
                 } = packet.body
@@ -343,21 +354,21 @@ impl Mesh {
             return;
         };
 
-        let exchange = Exchange {
+        let exchange = ReconcileExchange {
             conn,
             neighbour: from,
             channel: &channel,
             rules,
         };
         match packet.body {
-            Body::Digest { clock, hashes } => {
+            ReconcileBody::Digest { clock, hashes } => {
                 if let Some(records) = call.channels.get(&channel).and_then(|c| c.reconcile()) {
                     records.on_digest(from, self.peers.nickname(from), (clock, call.unix_now));
                 }
                 self.on_digest(call, exchange, &hashes);
             }
-            Body::List(list) => self.on_list(call, exchange, list),
-            Body::Request(wanted) => {
+            ReconcileBody::List(list) => self.on_list(call, exchange, list),
+            ReconcileBody::Request(wanted) => {
                 let records = wanted
                     .into_iter()
                     .filter(|(key, has)| {
@@ -367,20 +378,25 @@ impl Mesh {
                     .collect();
                 self.queue_reconcile(conn, &channel, |pending| pending.records = records);
             }
-            Body::Announce { origin, versions } => {
+            ReconcileBody::Announce { origin, versions } => {
                 let origin = origin.filter(|o| *o != self.config.name);
                 if *channel == *TOPOLOGY {
                     self.return_superseding_records(conn, &versions);
                 }
                 self.request_newer(call, exchange, origin, versions);
             }
-            Body::Records(payload) => self.on_records(call, exchange, &payload),
-            Body::Full => {}
+            ReconcileBody::Records(payload) => self.on_records(call, exchange, &payload),
+            ReconcileBody::Full => {}
         }
     }
 
-    fn on_digest(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, theirs: &[u64]) {
-        let Exchange { conn, channel, .. } = exchange;
+    fn on_digest(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        exchange: ReconcileExchange<'_>,
+        theirs: &[u64],
+    ) {
+        let ReconcileExchange { conn, channel, .. } = exchange;
         if theirs == [self.checksum_of(call.channels, channel)] {
             return notify_up_to_date(call, channel, exchange.neighbour);
         }
@@ -397,7 +413,7 @@ impl Mesh {
         } else {
             self.queue_list(
                 exchange,
-                Listing {
+                BucketListing {
                     buckets,
                     mask,
                     reply: false,
@@ -406,8 +422,8 @@ impl Mesh {
         }
     }
 
-    /// Queues the list of the versions in some buckets; see [`Listing`].
-    fn queue_list(&mut self, exchange: Exchange<'_>, listing: Listing) {
+    /// Queues the list of the versions in some buckets; see [`BucketListing`].
+    fn queue_list(&mut self, exchange: ReconcileExchange<'_>, listing: BucketListing) {
         let list = Some(listing);
         self.queue_reconcile(exchange.conn, exchange.channel, |pending| {
             pending.list = list
@@ -415,8 +431,13 @@ impl Mesh {
     }
 
     /// Sends the records that the neighbour lacks, and requests those that this peer lacks.
-    fn on_list(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, list: List) {
-        let Exchange { conn, channel, .. } = exchange;
+    fn on_list(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        exchange: ReconcileExchange<'_>,
+        list: VersionList,
+    ) {
+        let ReconcileExchange { conn, channel, .. } = exchange;
         let rules = exchange.rules;
         let ours = self.versions(call.channels, channel);
         let buckets = list.buckets;
@@ -450,9 +471,13 @@ impl Mesh {
         }
 
         if !records.is_empty() {
-            let body =
-                Body::Records(self.records(call.channels, channel, &mut records, usize::MAX));
-            let packet = Packet {
+            let body = ReconcileBody::Records(self.records(
+                call.channels,
+                channel,
+                &mut records,
+                usize::MAX,
+            ));
+            let packet = ReconcilePacket {
                 channel: channel.to_string(),
                 scope: rules.scope,
                 body,
@@ -462,7 +487,7 @@ impl Mesh {
                 self.statistics
                     .traffic
                     .reconcile(channel, &packet.body, bytes.len());
-                self.send(conn, Message::Reconcile(bytes).encode());
+                self.send(conn, MeshMessage::Reconcile(bytes).encode());
             } else {
                 self.statistics.counters.relays_dropped += 1;
             }
@@ -471,7 +496,7 @@ impl Mesh {
         if !list.reply && (has_newer || mask != list.mask) {
             self.queue_list(
                 exchange,
-                Listing {
+                BucketListing {
                     buckets,
                     mask,
                     reply: true,
@@ -480,15 +505,16 @@ impl Mesh {
         }
     }
 
-    /// Requests those of the listed records that are newer, unless a request to another neighbour is pending.
+    /// Requests those of the listed records that are newer, unless a request to another neighbour
+    /// is pending.
     fn request_newer(
         &mut self,
-        call: &mut Call<'_>,
-        exchange: Exchange<'_>,
+        call: &mut MeshCall<'_>,
+        exchange: ReconcileExchange<'_>,
         origin: Option<PeerName>,
         versions: Versions,
     ) {
-        let Exchange { conn, channel, .. } = exchange;
+        let ReconcileExchange { conn, channel, .. } = exchange;
         let rules = exchange.rules;
         let mut wanted = BTreeMap::new();
         for (key, version) in versions {
@@ -514,7 +540,9 @@ impl Mesh {
                 continue;
             }
 
-            // Keep the deadline of an earlier request. Otherwise a neighbour that announces ever higher versions, but sends none, could postpone the request to another neighbour for ever.
+            // Keep the deadline of an earlier request. Otherwise a neighbour that announces ever
+            // higher versions, but sends none, could postpone the request to another neighbour for
+            // ever.
             let earlier = self
                 .requests
                 .table
@@ -523,7 +551,7 @@ impl Mesh {
             let mut others = earlier
                 .iter()
                 .flat_map(|earlier| earlier.other.into_iter().chain([earlier.asked]));
-            let request = Request {
+            let request = RecordRequest {
                 version,
                 until: earlier
                     .as_ref()
@@ -533,7 +561,8 @@ impl Mesh {
                 other: others.find(|other| *other != conn),
             };
 
-            // Request the record even if the table is full, so that a neighbour cannot block requests by filling it. At worst the record arrives twice.
+            // Request the record even if the table is full, so that a neighbour cannot block
+            // requests by filling it. At worst the record arrives twice.
             if self.requests.table.len() < MAX_REQUESTS {
                 self.requests.table.insert(entry, request);
             }
@@ -554,7 +583,7 @@ impl Mesh {
             let mask = bits.fold(0, |mask, bit| mask | bit);
             self.queue_list(
                 exchange,
-                Listing {
+                BucketListing {
                     buckets,
                     mask,
                     reply: false,
@@ -566,7 +595,7 @@ impl Mesh {
     }
 
     /// Repeats timed-out requests with other neighbours that have the records.
-    pub(crate) fn retry_expired_requests(&mut self, call: &mut Call<'_>) {
+    pub(crate) fn retry_expired_requests(&mut self, call: &mut MeshCall<'_>) {
         self.requests.check = None;
 
         let overdue: Vec<_> = self
@@ -579,7 +608,7 @@ impl Mesh {
                 && let Some(connection) = self.connections.get(conn)
                 && let Some(rules) = rules(call.channels, &channel)
             {
-                let exchange = Exchange {
+                let exchange = ReconcileExchange {
                     conn,
                     neighbour: connection.remote,
                     channel: &channel,

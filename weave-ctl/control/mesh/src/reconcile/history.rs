@@ -1,4 +1,5 @@
-//! Change history of a topology record, so that a neighbour can receive only the changed connections.
+//! Change history of a topology record, so that a neighbour can receive only the changed
+//! connections.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -11,7 +12,7 @@ pub(crate) const MAX_CHANGES: usize = 128;
 
 /// Latest changes of one record, made by one process of its peer.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct History {
+pub(crate) struct RecordHistory {
     uid: u64,
     /// Oldest version from which the changes are complete.
     floor: u64,
@@ -19,7 +20,7 @@ pub(crate) struct History {
     changes: VecDeque<(u64, PeerName)>,
 }
 
-impl History {
+impl RecordHistory {
     /// Starts the history of a record that was received as a whole.
     #[must_use]
     pub(crate) fn new(record: &PeerSummary) -> Self {
@@ -68,8 +69,8 @@ impl History {
         }
     }
 
-    /// Returns the connections that have changed since a version; `None` if the history does not reach back
-    /// that far.
+    /// Returns the connections that have changed since a version; `None` if the history does not
+    /// reach back that far.
     #[must_use]
     pub(crate) fn since(&self, uid: u64, version: u64) -> Option<BTreeSet<PeerName>> {
         let known = uid == self.uid && version >= self.floor;
@@ -109,7 +110,7 @@ mod tests {
         }
     }
 
-    fn since(history: &History, version: u64) -> Option<Vec<u64>> {
+    fn since(history: &RecordHistory, version: u64) -> Option<Vec<u64>> {
         let names = history.since(7, version)?;
         Some(names.iter().map(|n| n.as_u64()).collect())
     }
@@ -122,7 +123,7 @@ mod tests {
             record(6, &[(3, true), (4, true)]),
             record(9, &[(3, true), (4, true), (5, false)]),
         ];
-        let mut history = History::new(&states[0]);
+        let mut history = RecordHistory::new(&states[0]);
         for pair in states.windows(2) {
             history.record_change(&pair[0], &pair[1]);
         }
@@ -145,7 +146,7 @@ mod tests {
 
     #[test]
     fn old_changes_are_forgotten() {
-        let mut history = History::new(&record(0, &[]));
+        let mut history = RecordHistory::new(&record(0, &[]));
         let mut links = Vec::new();
         for n in 1..=200 {
             let before = record(n - 1, &links);

@@ -1,10 +1,11 @@
-//! Reconciliation of gossip state between neighbours: exchanges digests, lists and single records instead of
-//! the full state (wire.md 12.3).
+//! Reconciliation of gossip state between neighbours: exchanges digests, lists and single records
+//! instead of the full state (wire.md 12.3).
 //!
-//! The state of a channel is a set of *records*, each with a key and a [`Version`]. Neighbours regularly send a
-//! digest of all versions. If the digests differ, both peers narrow the difference down to buckets, exchange
-//! the versions in these buckets, and send exactly the records that the other one lacks. A change is announced
-//! by its version, and the neighbour requests the record if it is newer. The crate's documentation has an overview.
+//! The state of a channel is a set of *records*, each with a key and a [`Version`]. Neighbours
+//! regularly send a digest of all versions. If the digests differ, both peers narrow the difference
+//! down to buckets, exchange the versions in these buckets, and send exactly the records that the
+//! other one lacks. A change is announced by its version, and the neighbour requests the record if
+//! it is newer. The crate's documentation has an overview.
 
 pub(super) mod exchange;
 pub(crate) mod history;
@@ -36,13 +37,14 @@ const PER_BUCKET: usize = 4;
 pub struct Version {
     /// Version number; compared with [`serial`].
     pub number: u64,
-    /// Distinguishes different records with the same number; the channel decides which one is valid.
+    /// Distinguishes different records with the same number; the channel decides which one is
+    /// valid.
     pub tag: u32,
 }
 
 impl Version {
-    /// Returns whether this version is newer than `known`, or equal with another tag. `last` is the highest possible
-    /// version.
+    /// Returns whether this version is newer than `known`, or equal with another tag. `last` is the
+    /// highest possible version.
     #[must_use]
     pub fn is_newer_than(self, known: Option<Version>, last: u64) -> bool {
         // A request contains an empty version if the sender does not have the record.
@@ -62,10 +64,11 @@ pub type Versions = BTreeMap<u64, Version>;
 
 /// Interface of a channel that can send single records instead of its full state.
 pub trait Reconcile {
-    /// Compatibility number: only peers with equal numbers exchange records; others get the full state.
+    /// Compatibility number: only peers with equal numbers exchange records; others get the full
+    /// state.
     fn scope(&self) -> u32;
-    /// Returns whether all records that a neighbour lacks must arrive in one message, taken from one state.
-    /// Otherwise records are sent separately.
+    /// Returns whether all records that a neighbour lacks must arrive in one message, taken from
+    /// one state. Otherwise records are sent separately.
     fn atomic(&self) -> bool;
     /// Highest version, after which versions start again at 0; one less than a power of two.
     fn max_version(&self) -> u64;
@@ -74,7 +77,8 @@ pub trait Reconcile {
     fn forwards_by_gossip(&self) -> bool;
     /// Versions of all records.
     fn versions(&self) -> Versions;
-    /// Checksum of all versions. An idle peer asks for it every few seconds, so a channel with many records should maintain it incrementally.
+    /// Checksum of all versions. An idle peer asks for it every few seconds, so a channel with many
+    /// records should maintain it incrementally.
     fn checksum(&self) -> Checksum {
         self.versions().into_iter().collect()
     }
@@ -82,25 +86,28 @@ pub trait Reconcile {
     fn record_version(&self, key: u64) -> Option<Version>;
     /// Takes the keys of the records changed since the last call, except by [`Self::apply`].
     fn changed(&mut self) -> BTreeSet<u64>;
-    /// Encodes the requested records that exist. `wanted` contains the versions known to the neighbour.
-    /// Records beyond about `limit` bytes stay in `wanted`, unless the channel is atomic.
+    /// Encodes the requested records that exist. `wanted` contains the versions known to the
+    /// neighbour. Records beyond about `limit` bytes stay in `wanted`, unless the channel is
+    /// atomic.
     fn records(&mut self, wanted: &mut Versions, limit: usize) -> Vec<u8>;
-    /// Applies records received from a neighbour and returns the keys of those that were new. Returns `None`
-    /// if the records contradict the local state; the neighbour's full state is then requested.
+    /// Applies records received from a neighbour and returns the keys of those that were new.
+    /// Returns `None` if the records contradict the local state; the neighbour's full state is then
+    /// requested.
     fn apply(
         &mut self,
         out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
     ) -> Option<BTreeSet<u64>>;
-    /// Returns the gossip that carries these records to Weave Net peers; `None` to send the full state instead.
+    /// Returns the gossip that carries these records to Weave Net peers; `None` to send the full
+    /// state instead.
     fn gossip_for(&self, _keys: &BTreeSet<u64>) -> Option<GossipData> {
         None
     }
     /// Called when a neighbour has no newer records.
     fn up_to_date(&mut self, _neighbour: PeerName) {}
-    /// Called when a neighbour sends a heartbeat, or a digest of this channel. `_clocks` are the neighbour's clock and the local one at
-    /// the same time, in Unix seconds.
+    /// Called when a neighbour sends a heartbeat, or a digest of this channel. `_clocks` are the
+    /// neighbour's clock and the local one at the same time, in Unix seconds.
     fn on_digest(&mut self, _neighbour: PeerName, _nickname: &str, _clocks: (i64, i64)) {}
 }
 
@@ -124,7 +131,8 @@ pub fn hash(bytes: &[u8]) -> u64 {
     })
 }
 
-/// Like [`hash`], for keys of records whose authors could choose the bytes so that one record takes the place of another.
+/// Like [`hash`], for keys of records whose authors could choose the bytes so that one record takes
+/// the place of another.
 #[must_use]
 pub fn strong_hash(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(

@@ -1,5 +1,5 @@
-//! Pending reconcile messages for one neighbour and one channel. They merge while pending, and are encoded
-//! when they are sent.
+//! Pending reconcile messages for one neighbour and one channel. They merge while pending, and are
+//! encoded when they are sent.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(crate) enum DigestSize {
 
 /// Buckets whose versions are to be listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Listing {
+pub(crate) struct BucketListing {
     /// Total number of buckets.
     pub(crate) buckets: usize,
     /// Listed buckets, as a bit mask.
@@ -38,8 +38,9 @@ pub(crate) struct PendingMessages {
     /// Request these records, with the version of each that this peer has.
     pub(crate) request: Versions,
     /// Send a list of versions.
-    pub(crate) list: Option<Listing>,
-    /// Announce these records, each along the broadcast tree of an originator or to this neighbour only.
+    pub(crate) list: Option<BucketListing>,
+    /// Announce these records, each along the broadcast tree of an originator or to this neighbour
+    /// only.
     pub(crate) announce: BTreeMap<u64, Option<PeerName>>,
     /// Send a digest.
     pub(crate) digest: Option<DigestSize>,
@@ -62,7 +63,7 @@ impl PendingMessages {
                 let is_comparable = a.buckets == b.buckets;
                 let mask = if is_comparable { a.mask | b.mask } else { all };
                 let reply = a.reply && b.reply;
-                Some(Listing {
+                Some(BucketListing {
                     buckets,
                     mask,
                     reply,
@@ -107,7 +108,7 @@ mod tests {
 
     #[test]
     fn merged_messages_are_limited() {
-        let listing = |buckets, mask, reply| Listing {
+        let listing = |buckets, mask, reply| BucketListing {
             buckets,
             mask,
             reply,

@@ -1,4 +1,5 @@
-//! Repairs of the topology that cannot wait for the next digest, because routes depend on them (wire.md 4.7.3).
+//! Repairs of the topology that cannot wait for the next digest, because routes depend on them
+//! (wire.md 4.7.3).
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,9 @@ use crate::gossip::TOPOLOGY;
 use crate::routes::Edges;
 
 impl Mesh {
-    /// Answers an announcement with the records of other processes that supersede the announced ones. A restarted peer
-    /// has to see the record of its previous process to publish a higher version, and its neighbours may have dropped that record.
+    /// Answers an announcement with the records of other processes that supersede the announced
+    /// ones. A restarted peer has to see the record of its previous process to publish a higher
+    /// version, and its neighbours may have dropped that record.
     pub(super) fn return_superseding_records(&mut self, conn: ConnId, announced: &Versions) {
         let mut records = announced.clone();
         records.retain(|key, theirs| {
@@ -27,8 +29,8 @@ impl Mesh {
         self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| pending.records = records);
     }
 
-    /// Requests the records of peers that are known by name only. A record that arrives before the connection to its peer
-    /// is removed as unreachable, and nobody announces it again.
+    /// Requests the records of peers that are known by name only. A record that arrives before the
+    /// connection to its peer is removed as unreachable, and nobody announces it again.
     pub(crate) fn request_missing_peers(&mut self) {
         let mut requests: BTreeMap<ConnId, Versions> = BTreeMap::new();
         for peer in self.peers.iter().filter(|peer| peer.uid == 0) {

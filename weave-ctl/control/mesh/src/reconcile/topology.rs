@@ -1,4 +1,5 @@
-//! Wire format of topology records: one for each peer, complete or with only the changed connections.
+//! Wire format of topology records: one for each peer, complete or with only the changed
+//! connections.
 //!
 //! ```text
 //! flags (1): 1 has a short ID, 2 incomplete, 4 has addresses, 8 has a limit, 16 signed
@@ -16,7 +17,7 @@ use weave_types::name::{PeerName, ShortId};
 use super::wire::{Reader, WireError, Writer};
 use super::{Version, Versions, hash, mix};
 use crate::candidates::MAX_ANNOUNCED;
-use crate::peers::{MAX_NICKNAME, Peers};
+use crate::peers::{MAX_NICKNAME, TopologyTable};
 use crate::sanitize::printable;
 use crate::signing::Signature;
 use crate::summary::{ConnectionSummary, PeerSummary};
@@ -41,12 +42,12 @@ pub(crate) struct PeerUpdate {
     /// Complete record, or a record that contains only the changed connections.
     pub(crate) peer: PeerSummary,
     /// Data needed to complete the record; `None` if it is complete.
-    pub(crate) changes: Option<Changes>,
+    pub(crate) changes: Option<ConnectionChanges>,
 }
 
 /// Description of the changes in an incomplete [`PeerUpdate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Changes {
+pub(crate) struct ConnectionChanges {
     /// Oldest version to which the changes can be applied.
     pub(crate) base: u64,
     /// Hash of the resulting connections.
@@ -55,7 +56,8 @@ pub(crate) struct Changes {
     pub(crate) gone: Vec<PeerName>,
 }
 
-/// Returns the version (number and tag) of a record; `None` for a placeholder, which the peer has not published itself.
+/// Returns the version (number and tag) of a record; `None` for a placeholder, which the peer has
+/// not published itself.
 #[must_use]
 pub(crate) fn record_version(peer: &PeerSummary) -> Option<Version> {
     let flags =
@@ -71,7 +73,7 @@ pub(crate) fn record_version(peer: &PeerSummary) -> Option<Version> {
 
 /// Returns the versions of all peers.
 #[must_use]
-pub(crate) fn versions(peers: &Peers) -> Versions {
+pub(crate) fn versions(peers: &TopologyTable) -> Versions {
     peers
         .iter()
         .filter_map(|p| Some((p.name.as_u64(), record_version(p)?)))
@@ -80,7 +82,7 @@ pub(crate) fn versions(peers: &Peers) -> Versions {
 
 /// Encodes topology records. See [`super::Reconcile::records`].
 #[must_use]
-pub(crate) fn records(peers: &Peers, wanted: &mut Versions, limit: usize) -> Vec<u8> {
+pub(crate) fn records(peers: &TopologyTable, wanted: &mut Versions, limit: usize) -> Vec<u8> {
     let mut out = Writer::default();
     while out.0.len() < limit
         && let Some((key, has)) = wanted.pop_first()
@@ -107,7 +109,7 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Versions, limit: usize) -> Vec
                     peer.connections.iter().map(|l| (l.name, l)).collect();
                 let given = changed.iter().filter_map(|name| links.get(name).copied());
                 let gone = changed.iter().filter(|name| !links.contains_key(name));
-                let changes = Changes {
+                let changes = ConnectionChanges {
                     base: has.number,
                     hash: hash_links(&peer.connections),
                     gone: gone.copied().collect(),
@@ -120,7 +122,8 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Versions, limit: usize) -> Vec
     out.0
 }
 
-/// Returns what the signature of a record covers: its complete encoding without the signature, as receivers store it.
+/// Returns what the signature of a record covers: its complete encoding without the signature, as
+/// receivers store it.
 pub(crate) fn signed_bytes(peer: &PeerSummary) -> Vec<u8> {
     let nickname = printable(peer.nickname.as_bytes());
     let unsigned = PeerSummary {
@@ -140,7 +143,7 @@ fn put<'a>(
     out: &mut Writer,
     peer: &PeerSummary,
     links: impl Iterator<Item = &'a ConnectionSummary>,
-    changes: Option<&Changes>,
+    changes: Option<&ConnectionChanges>,
 ) {
     let short = if peer.short_id.is_some() { SHORT_ID } else { 0 };
     let addresses = if peer.addresses.is_empty() {
@@ -233,7 +236,8 @@ fn put_link(out: &mut Writer, link: &ConnectionSummary) {
     out.0.extend(link.name.to_bytes());
 
     let text = link.remote_addr.as_str();
-    // Weave Net peers must get the text unchanged, so only addresses in canonical form are shortened.
+    // Weave Net peers must get the text unchanged, so only addresses in canonical form are
+    // shortened.
     let address = text.parse::<SocketAddr>().ok();
     match address.filter(|addr| addr.to_string() == text) {
         Some(SocketAddr::V4(addr)) => {
@@ -309,13 +313,13 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<PeerUpdate>, WireError> {
     Ok(records)
 }
 
-fn read_changes(input: &mut Reader<'_>) -> Result<Changes, WireError> {
+fn read_changes(input: &mut Reader<'_>) -> Result<ConnectionChanges, WireError> {
     let base = input.uint()?;
     let hash = u64::from_be_bytes(input.array()?);
     let gone = (0..input.count(6)?)
         .filter_map(|_| input.take(6).map(PeerName::from_bytes).transpose())
         .collect::<Result<_, _>>()?;
-    Ok(Changes { base, hash, gone })
+    Ok(ConnectionChanges { base, hash, gone })
 }
 
 fn read_link(input: &mut Reader<'_>) -> Result<Option<ConnectionSummary>, WireError> {
@@ -344,7 +348,8 @@ fn read_link(input: &mut Reader<'_>) -> Result<Option<ConnectionSummary>, WireEr
 }
 
 impl PeerUpdate {
-    /// Returns the complete record, given the known record of the peer; `None` if the changes do not fit.
+    /// Returns the complete record, given the known record of the peer; `None` if the changes do
+    /// not fit.
     #[must_use]
     pub(crate) fn complete(self, known: Option<&PeerSummary>) -> Option<PeerSummary> {
         let Some(changes) = self.changes else {
@@ -441,8 +446,8 @@ mod tests {
         })
     }
 
-    fn table() -> Peers {
-        Peers::new(PeerSummary {
+    fn table() -> TopologyTable {
+        TopologyTable::new(PeerSummary {
             name: name(99),
             nickname: String::new(),
             uid: 99,
@@ -456,7 +461,8 @@ mod tests {
     }
 
     proptest! {
-        /// The requester may have seen any part of the history, and may learn more before the answer arrives.
+        /// The requester may have seen any part of the history, and may learn more before the
+        /// answer arrives.
         #[test]
         fn requested_records_arrive_unchanged(states in states(), seen in any::<[prop::sample::Index; 2]>()) {
             let mut sender = table();
@@ -553,7 +559,7 @@ mod tests {
             full_mesh_limit: None,
             signature: None,
         };
-        let hex = |peers: &Peers, has| {
+        let hex = |peers: &TopologyTable, has| {
             let mut wanted = Versions::from([(0x0200_0000_0001, has)]);
             let bytes = records(peers, &mut wanted, 1000);
             bytes

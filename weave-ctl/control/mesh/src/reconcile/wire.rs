@@ -1,4 +1,5 @@
-//! Wire format of reconcile messages: TCP tag 17, only between neighbours that both have the feature.
+//! Wire format of reconcile messages: TCP tag 17, only between neighbours that both have the
+//! feature.
 //!
 //! ```text
 //! version (1) | kind (1) | length of the channel's name (1) | name | scope (4) | body, depending on the kind:
@@ -9,8 +10,9 @@
 //! records   records, encoded by the channel
 //! full      empty: the sender has another scope, or cannot reconcile now
 //! ```
-//! All numbers are big-endian. *Versions* are encoded as their count, then for each in ascending order of keys: the
-//! difference to the previous key, the number (these three as LEB128), and the tag (4).
+//! All numbers are big-endian. *Versions* are encoded as their count, then for each in ascending
+//! order of keys: the difference to the previous key, the number (these three as LEB128), and the
+//! tag (4).
 
 use std::collections::BTreeMap;
 
@@ -26,17 +28,17 @@ const MIN_VERSION_SIZE: usize = 6;
 
 /// Reconcile message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Packet {
+pub(crate) struct ReconcilePacket {
     /// Name of the channel.
     pub(crate) channel: String,
     /// See [`super::Reconcile::scope`].
     pub(crate) scope: u32,
-    pub(crate) body: Body,
+    pub(crate) body: ReconcileBody,
 }
 
 /// Content of a reconcile message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Body {
+pub(crate) enum ReconcileBody {
     /// Checksums of the sender's versions, one per bucket.
     Digest {
         /// Clock of the sender, in Unix seconds.
@@ -45,7 +47,7 @@ pub(crate) enum Body {
         hashes: Vec<u64>,
     },
     /// Versions of the sender.
-    List(List),
+    List(VersionList),
     /// Request for records, with the version of each that the sender has.
     Request(Versions),
     /// Announcement of new records of the sender.
@@ -62,7 +64,7 @@ pub(crate) enum Body {
 
 /// All versions of the sender in the listed buckets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct List {
+pub(crate) struct VersionList {
     /// Total number of buckets.
     pub(crate) buckets: usize,
     /// Checksums of all buckets, for channels that must send all records at once.
@@ -94,33 +96,34 @@ pub enum WireError {
     OutOfRange(&'static str),
 }
 
-impl Packet {
+impl ReconcilePacket {
     /// Encodes the message without its tag.
     #[must_use]
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer::default();
         let kind = match &self.body {
-            Body::Digest { .. } => 1,
-            Body::List(_) => 2,
-            Body::Request(_) => 3,
-            Body::Announce { .. } => 4,
-            Body::Records(_) => 5,
-            Body::Full => 6,
+            ReconcileBody::Digest { .. } => 1,
+            ReconcileBody::List(_) => 2,
+            ReconcileBody::Request(_) => 3,
+            ReconcileBody::Announce { .. } => 4,
+            ReconcileBody::Records(_) => 5,
+            ReconcileBody::Full => 6,
         };
 
-        // The length must fit into one byte. Channels with names above 255 bytes are never reconciled.
+        // The length must fit into one byte. Channels with names above 255 bytes are never
+        // reconciled.
         let name = &self.channel.as_bytes()[..self.channel.len().min(255)];
         out.0.extend([VERSION, kind, name.len() as u8]);
         out.0.extend(name);
         out.0.extend(self.scope.to_be_bytes());
 
         match &self.body {
-            Body::Digest { clock, hashes } => {
+            ReconcileBody::Digest { clock, hashes } => {
                 out.0.extend(clock.to_be_bytes());
                 out.log2(hashes.len());
                 out.hashes(hashes);
             }
-            Body::List(list) => {
+            ReconcileBody::List(list) => {
                 out.log2(list.buckets);
                 let hashes = if list.hashes.is_some() { HASHES } else { 0 };
                 out.0.push(hashes | if list.reply { REPLY } else { 0 });
@@ -128,13 +131,13 @@ impl Packet {
                 out.0.extend(list.mask.to_be_bytes());
                 out.versions(&list.versions);
             }
-            Body::Request(versions) => out.versions(versions),
-            Body::Announce { origin, versions } => {
+            ReconcileBody::Request(versions) => out.versions(versions),
+            ReconcileBody::Announce { origin, versions } => {
                 out.0.extend(origin.map_or([0; 6], PeerName::to_bytes));
                 out.versions(versions);
             }
-            Body::Records(payload) => out.0.extend(payload),
-            Body::Full => {}
+            ReconcileBody::Records(payload) => out.0.extend(payload),
+            ReconcileBody::Full => {}
         }
 
         out.0
@@ -159,7 +162,7 @@ impl Packet {
                 let clock = i64::from_be_bytes(input.array()?);
                 let buckets = input.buckets()?;
                 let hashes = input.hashes(buckets)?;
-                Body::Digest { clock, hashes }
+                ReconcileBody::Digest { clock, hashes }
             }
             2 => {
                 let buckets = input.buckets()?;
@@ -167,7 +170,7 @@ impl Packet {
                 let hashes = (flags & HASHES != 0)
                     .then(|| input.hashes(buckets))
                     .transpose()?;
-                Body::List(List {
+                ReconcileBody::List(VersionList {
                     buckets,
                     hashes,
                     mask: u64::from_be_bytes(input.array()?),
@@ -175,13 +178,13 @@ impl Packet {
                     versions: input.versions()?,
                 })
             }
-            3 => Body::Request(input.versions()?),
-            4 => Body::Announce {
+            3 => ReconcileBody::Request(input.versions()?),
+            4 => ReconcileBody::Announce {
                 origin: PeerName::from_bytes(input.take(6)?),
                 versions: input.versions()?,
             },
-            5 => Body::Records(std::mem::take(&mut input.0).to_vec()),
-            6 => Body::Full,
+            5 => ReconcileBody::Records(std::mem::take(&mut input.0).to_vec()),
+            6 => ReconcileBody::Full,
             other => return Err(WireError::Kind(other)),
         };
 
@@ -289,7 +292,8 @@ impl<'a> Reader<'a> {
         Err(WireError::OutOfRange("number"))
     }
 
-    /// Reads an element count. Fails if the remaining bytes cannot hold that many elements of `min_size` bytes.
+    /// Reads an element count. Fails if the remaining bytes cannot hold that many elements of
+    /// `min_size` bytes.
     ///
     /// # Errors
     /// Fails if the count is malformed or too large.
@@ -366,13 +370,13 @@ mod tests {
         prop::collection::btree_map(key, version, 0..30)
     }
 
-    fn body() -> impl Strategy<Value = Body> {
+    fn body() -> impl Strategy<Value = ReconcileBody> {
         let hashes =
             (0..7_u32).prop_flat_map(|log| prop::collection::vec(any::<u64>(), 1_usize << log));
         let list = (hashes.clone(), any::<(bool, bool, u64)>(), versions());
         let list = list.prop_map(|(hashes, (with, reply, mask), versions)| {
             let buckets = hashes.len();
-            Body::List(List {
+            ReconcileBody::List(VersionList {
                 buckets,
                 hashes: with.then_some(hashes),
                 mask,
@@ -382,15 +386,16 @@ mod tests {
         });
         let announce = (0..1_u64 << 48, versions());
         prop_oneof![
-            (any::<i64>(), hashes).prop_map(|(clock, hashes)| Body::Digest { clock, hashes }),
+            (any::<i64>(), hashes)
+                .prop_map(|(clock, hashes)| ReconcileBody::Digest { clock, hashes }),
             list,
-            versions().prop_map(Body::Request),
+            versions().prop_map(ReconcileBody::Request),
             announce.prop_map(|(origin, versions)| {
                 let origin = PeerName::from_u64(origin);
-                Body::Announce { origin, versions }
+                ReconcileBody::Announce { origin, versions }
             }),
-            prop::collection::vec(any::<u8>(), 0..99).prop_map(Body::Records),
-            Just(Body::Full),
+            prop::collection::vec(any::<u8>(), 0..99).prop_map(ReconcileBody::Records),
+            Just(ReconcileBody::Full),
         ]
     }
 
@@ -398,26 +403,26 @@ mod tests {
         #[test]
         fn packets_round_trip(channel in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", scope: u32, body in body(),
                              cut in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
-            let packet = Packet { channel, scope, body };
+            let packet = ReconcilePacket { channel, scope, body };
             let mut bytes = packet.encode();
-            prop_assert_eq!(Packet::decode(&bytes), Ok(packet.clone()));
-            // A truncated or damaged message is refused or decoded to something else, but never causes a
-            // panic.
+            prop_assert_eq!(ReconcilePacket::decode(&bytes), Ok(packet.clone()));
+            // A truncated or damaged message is refused or decoded to something else, but never
+            // causes a panic.
             let short = bytes.get(..cut.index(bytes.len())).unwrap();
-            prop_assert!(Packet::decode(short).is_err() || matches!(packet.body, Body::Records(_)));
+            prop_assert!(ReconcilePacket::decode(short).is_err() || matches!(packet.body, ReconcileBody::Records(_)));
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
-            if let Ok(other) = Packet::decode(&bytes) {
-                prop_assert_eq!(Packet::decode(&other.encode()), Ok(other));
+            if let Ok(other) = ReconcilePacket::decode(&bytes) {
+                prop_assert_eq!(ReconcilePacket::decode(&other.encode()), Ok(other));
             }
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(kind in 0..8_u8, rest in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = Packet::decode(&rest);
+            let _ = ReconcilePacket::decode(&rest);
             let bytes = [&[VERSION, kind, 0, 0, 0, 0, 0], rest.as_slice()].concat();
-            if let Ok(packet) = Packet::decode(&bytes) {
-                prop_assert_eq!(Packet::decode(&packet.encode()), Ok(packet));
+            if let Ok(packet) = ReconcilePacket::decode(&bytes) {
+                prop_assert_eq!(ReconcilePacket::decode(&packet.encode()), Ok(packet));
             }
         }
     }
@@ -455,7 +460,7 @@ mod tests {
                 WireError::OutOfRange("channel name"),
             ),
         ] {
-            assert_eq!(Packet::decode(&bytes), Err(error), "{bytes:?}");
+            assert_eq!(ReconcilePacket::decode(&bytes), Err(error), "{bytes:?}");
         }
     }
 
@@ -465,36 +470,36 @@ mod tests {
         let key = 0x0200_0000_0001;
         let tag = 0xe243_f502;
         let versions = Versions::from([(key, Version { number: 7, tag })]);
-        let list = List {
+        let list = VersionList {
             buckets: 1,
             hashes: None,
             mask: 1,
             reply: false,
             versions: versions.clone(),
         };
-        let digest = Body::Digest {
+        let digest = ReconcileBody::Digest {
             clock: 1_600_000_000,
             hashes: super::super::digest(&versions, 1),
         };
-        let announce = Body::Announce {
+        let announce = ReconcileBody::Announce {
             origin: None,
             versions: versions.clone(),
         };
         for (body, expected) in [
             (digest, "000000005f5e1000005d07e7b6247645be"),
             (
-                Body::List(list),
+                ReconcileBody::List(list),
                 "0000000000000000000101818080808040\
                                 07e243f502",
             ),
             (
-                Body::Request(Versions::from([(key, Version::default())])),
+                ReconcileBody::Request(Versions::from([(key, Version::default())])),
                 "018180808080400000000000",
             ),
             (announce, "0000000000000181808080804007e243f502"),
-            (Body::Full, ""),
+            (ReconcileBody::Full, ""),
         ] {
-            let packet = Packet {
+            let packet = ReconcilePacket {
                 channel: "topology".to_owned(),
                 scope: 0,
                 body,
@@ -505,7 +510,7 @@ mod tests {
                 hex.get(4..),
                 Some(format!("08746f706f6c6f677900000000{expected}").as_str())
             );
-            assert_eq!(Packet::decode(&bytes), Ok(packet));
+            assert_eq!(ReconcilePacket::decode(&bytes), Ok(packet));
         }
         let texts = [&b""[..], b"abc", b"weave.local."].map(super::super::hash);
         assert_eq!(texts, [0, 0x46a4_39dc_347e_b449, 0xe1c0_633a_6628_2c3f]);

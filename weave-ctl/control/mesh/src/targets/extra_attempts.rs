@@ -1,32 +1,37 @@
-//! Attempts outside of the retry schedule: at alternative addresses, and polls of lost peers (wire.md 5.3).
+//! Attempts outside of the retry schedule: at alternative addresses, and polls of lost peers
+//! (wire.md 5.3).
 
 use std::net::SocketAddr;
 
 use weave_types::Now;
 
-use super::{AttemptEnd, State, Target, Targets};
+use super::{AttemptEnd, DialTarget, DialTargets, TargetState};
 
 /// Time that an attempt waits for TCP to connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effort {
+pub enum DialEffort {
     /// The usual timeout.
     Full,
     /// Less than the kernel waits before it repeats the SYN.
     Brief,
 }
 
-impl Targets {
-    /// Records the start of an extra attempt. An address that is not a valid target is dropped after a failure.
-    pub(crate) fn attempt_once(&mut self, now: Now, addr: SocketAddr, effort: Effort) {
-        let target = self.targets.entry(addr).or_insert_with(|| Target::new(now));
-        target.state = State::Attempting;
+impl DialTargets {
+    /// Records the start of an extra attempt. An address that is not a valid target is dropped
+    /// after a failure.
+    pub(crate) fn attempt_once(&mut self, now: Now, addr: SocketAddr, effort: DialEffort) {
+        let target = self
+            .targets
+            .entry(addr)
+            .or_insert_with(|| DialTarget::new(now));
+        target.state = TargetState::Attempting;
         target.effort = effort;
     }
 
-    pub(crate) fn effort(&self, addr: SocketAddr) -> Effort {
+    pub(crate) fn effort(&self, addr: SocketAddr) -> DialEffort {
         self.targets
             .get(&addr)
-            .map_or(Effort::Full, |target| target.effort)
+            .map_or(DialEffort::Full, |target| target.effort)
     }
 
     pub(crate) fn contains(&self, addr: SocketAddr) -> bool {
@@ -36,7 +41,7 @@ impl Targets {
     pub(crate) fn is_attempting(&self, addr: SocketAddr) -> bool {
         self.targets
             .get(&addr)
-            .is_some_and(|target| target.state == State::Attempting)
+            .is_some_and(|target| target.state == TargetState::Attempting)
     }
 
     /// Returns whether the latest attempt at a target has had no answer so far.
@@ -45,11 +50,11 @@ impl Targets {
         self.is_attempting(addr) || ended == Some(AttemptEnd::Unanswered)
     }
 
-    /// Returns whether a target may be polled. One that answers, only to refuse or to disconnect, would cost a handshake
-    /// each time.
+    /// Returns whether a target may be polled. One that answers, only to refuse or to disconnect,
+    /// would cost a handshake each time.
     pub(crate) fn may_poll(&self, addr: SocketAddr) -> bool {
         self.targets.get(&addr).is_some_and(|target| {
-            matches!(target.state, State::Waiting | State::Attempting)
+            matches!(target.state, TargetState::Waiting | TargetState::Attempting)
                 && matches!(target.ended, None | Some(AttemptEnd::Unanswered))
         })
     }

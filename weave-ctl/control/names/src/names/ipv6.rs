@@ -1,5 +1,5 @@
-//! Entries that tell other peers which IPv6 addresses this host's names have besides their IPv4 addresses (control.md
-//! 2.8).
+//! Entries that tell other peers which IPv6 addresses this host's names have besides their IPv4
+//! addresses (control.md 2.8).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,21 +10,23 @@ use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
 use super::{NameError, Names};
-use crate::entry::Id;
+use crate::entry::DnsEntryId;
 
 /// Hostname of the entries that contain a peer's IPv6 range. It is outside any local domain.
 pub(super) const RANGE_NAME: &str = "ipalloc-range6.";
 
-/// Hostname of the entries that say that an IPv4 address has a name, but its implied IPv6 address does not exist.
+/// Hostname of the entries that say that an IPv4 address has a name, but its implied IPv6 address
+/// does not exist.
 pub(super) const IPV4_ONLY_NAME: &str = "ipv4-only.";
 
-/// Returns whether the entry describes IPv6 addresses (control.md 2.8) instead of naming a container.
-pub(super) fn is_internal(id: &Id) -> bool {
+/// Returns whether the entry describes IPv6 addresses (control.md 2.8) instead of naming a
+/// container.
+pub(super) fn is_internal(id: &DnsEntryId) -> bool {
     [RANGE_NAME, IPV4_ONLY_NAME].contains(&id.hostname())
 }
 
 /// Decodes the range that `Names::register_range` has stored in an entry.
-fn parse_range(id: &Id) -> Option<Ipv6Range> {
+fn parse_range(id: &DnsEntryId) -> Option<Ipv6Range> {
     let range: Cidr = id.container().parse().ok()?;
     let IpAddr::V6(prefix) = id.ip() else {
         return None;
@@ -34,7 +36,8 @@ fn parse_range(id: &Id) -> Option<Ipv6Range> {
 }
 
 impl Names {
-    /// Tells all peers which IPv6 addresses the containers of this host have besides their IPv4 addresses.
+    /// Tells all peers which IPv6 addresses the containers of this host have besides their IPv4
+    /// addresses.
     ///
     /// # Errors
     /// If this host has too many names.
@@ -47,8 +50,8 @@ impl Names {
         self.insert(out, &range.range().to_string(), prefix, RANGE_NAME)
     }
 
-    /// Tells all peers which of this host's named IPv4 addresses lack their implied IPv6 address, so that no AAAA record
-    /// leads to it.
+    /// Tells all peers which of this host's named IPv4 addresses lack their implied IPv6 address,
+    /// so that no AAAA record leads to it.
     pub fn mark_ipv4_only(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -73,14 +76,15 @@ impl Names {
 
     /// Returns whether the origin of an entry has marked its address by [`Self::mark_ipv4_only`].
     #[must_use]
-    pub fn is_ipv4_only(&self, named: &Id) -> bool {
+    pub fn is_ipv4_only(&self, named: &DnsEntryId) -> bool {
         let mut ids = self.by_addr.get(&named.ip()).into_iter().flatten();
         ids.any(|id| {
             id.hostname() == IPV4_ONLY_NAME && id.origin() == named.origin() && self.is_live(id)
         })
     }
 
-    /// Returns the IPv6 addresses of the containers of each peer. Peers that run Weave Net are not among them.
+    /// Returns the IPv6 addresses of the containers of each peer. Peers that run Weave Net are not
+    /// among them.
     #[must_use]
     pub fn ipv6_ranges(&self) -> BTreeMap<PeerName, Ipv6Range> {
         self.answers(RANGE_NAME)

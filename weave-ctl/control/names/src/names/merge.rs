@@ -8,14 +8,14 @@ use weave_mesh::records::correction;
 use weave_mesh::signing::Signature;
 use weave_types::Now;
 
-use super::{Ids, MAX_PENDING, Names, PENDING_LIFE, Stored, TOMBSTONE_LIFE, tombstone};
-use crate::entry::{Id, MAX_VERSION, State};
+use super::{Ids, MAX_PENDING, Names, PENDING_LIFE, StoredDnsEntry, TOMBSTONE_LIFE, tombstone};
+use crate::entry::{DnsEntryId, DnsEntryState, MAX_VERSION};
 
 /// Entry received from another peer.
 #[derive(Debug, Clone)]
-pub(crate) struct Received {
-    pub(crate) id: Id,
-    pub(crate) state: State,
+pub(crate) struct ReceivedDnsEntry {
+    pub(crate) id: DnsEntryId,
+    pub(crate) state: DnsEntryState,
     /// Time since the deletion; zero for a live entry.
     pub(crate) age: Duration,
     pub(crate) signature: Option<Signature>,
@@ -33,8 +33,8 @@ pub(crate) struct MergeResult {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pending {
-    stored: Stored,
+pub(super) struct PendingDnsEntry {
+    stored: StoredDnsEntry,
     signature: Option<Signature>,
     until: Now,
 }
@@ -44,14 +44,14 @@ impl Names {
     pub(crate) fn merge_entry(
         &mut self,
         out: &dyn ChannelContext,
-        received: Received,
+        received: ReceivedDnsEntry,
         result: &mut MergeResult,
     ) {
         if !self.is_acceptable(&received) {
             return self.skip(1);
         }
 
-        let Received {
+        let ReceivedDnsEntry {
             id,
             mut state,
             mut age,
@@ -63,7 +63,8 @@ impl Names {
 
         let mut corrects = false;
         if id.origin() == self.local_peer {
-            // Only this host changes its entries: another version stems from an earlier run of this daemon.
+            // Only this host changes its entries: another version stems from an earlier run of this
+            // daemon.
             if let Some((id, stored)) = stored {
                 if self.correct_own_entry(&id, stored, state) {
                     result.corrected.insert(Arc::clone(&id));
@@ -73,7 +74,7 @@ impl Names {
             }
 
             if state.is_live() {
-                state = State {
+                state = DnsEntryState {
                     version: state.next_version(),
                     tombstone: tombstone(out),
                 };
@@ -82,11 +83,12 @@ impl Names {
                 corrects = true;
             }
         } else if !out.is_known(id.origin()) {
-            // The signature is verified only for entries that are later than the stored one, so no others may be kept.
+            // The signature is verified only for entries that are later than the stored one, so no
+            // others may be kept.
             if stored.is_none_or(|(_, stored)| state.is_later_than(stored.state)) {
                 self.add_pending(
                     now,
-                    Received {
+                    ReceivedDnsEntry {
                         id,
                         state,
                         age,
@@ -100,8 +102,8 @@ impl Names {
         let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
         let id = match stored {
             Some((id, stored)) if state.is_later_than(stored.state) => {
-                // A deletion that is news here may be news to other peers too, so its tombstone gets the full lifetime,
-                // whatever its age.
+                // A deletion that is news here may be news to other peers too, so its tombstone
+                // gets the full lifetime, whatever its age.
                 let late = stored.state.is_live() && !state.is_live();
                 self.set(
                     &id,
@@ -131,8 +133,14 @@ impl Names {
         result.present.insert(id);
     }
 
-    /// Raises the version of one of this host's entries if the `received` state would otherwise prevail. Returns whether it did.
-    fn correct_own_entry(&mut self, id: &Arc<Id>, stored: Stored, received: State) -> bool {
+    /// Raises the version of one of this host's entries if the `received` state would otherwise
+    /// prevail. Returns whether it did.
+    fn correct_own_entry(
+        &mut self,
+        id: &Arc<DnsEntryId>,
+        stored: StoredDnsEntry,
+        received: DnsEntryState,
+    ) -> bool {
         let differs = received.tombstone != stored.state.tombstone;
         let Some(version) =
             correction(stored.state.version, received.version, differs, MAX_VERSION)
@@ -140,7 +148,7 @@ impl Names {
             return false;
         };
 
-        let state = State {
+        let state = DnsEntryState {
             version,
             ..stored.state
         };
@@ -148,16 +156,17 @@ impl Names {
         true
     }
 
-    /// Keeps an entry of a peer that is not in the topology: the peer has left, or has joined only now.
-    fn add_pending(&mut self, now: Now, received: Received) {
-        let Received {
+    /// Keeps an entry of a peer that is not in the topology: the peer has left, or has joined only
+    /// now.
+    fn add_pending(&mut self, now: Now, received: ReceivedDnsEntry) {
+        let ReceivedDnsEntry {
             id,
             state,
             age,
             signature,
         } = received;
         let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
-        let stored = Stored { state, expires };
+        let stored = StoredDnsEntry { state, expires };
 
         let has_room = self.pending.len() < MAX_PENDING;
         match self.pending.get_mut(&id) {
@@ -170,7 +179,7 @@ impl Names {
                 let until = now + PENDING_LIFE;
                 self.pending.insert(
                     Arc::new(id),
-                    Pending {
+                    PendingDnsEntry {
                         stored,
                         signature,
                         until,
@@ -185,17 +194,17 @@ impl Names {
     pub fn merge_pending(&mut self, out: &mut dyn ChannelContext) {
         let now = out.now();
         self.pending.retain(|_, pending| pending.until > now);
-        let known: Vec<(Arc<Id>, Pending)> = self
+        let known: Vec<(Arc<DnsEntryId>, PendingDnsEntry)> = self
             .pending
             .extract_if(.., |id, _| out.is_known(id.origin()))
             .collect();
 
         let mut result = MergeResult::default();
         for (id, pending) in known {
-            let Pending {
+            let PendingDnsEntry {
                 stored, signature, ..
             } = pending;
-            let received = Received {
+            let received = ReceivedDnsEntry {
                 id: Arc::unwrap_or_clone(id),
                 state: stored.state,
                 signature,

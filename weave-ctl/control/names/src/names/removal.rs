@@ -6,12 +6,12 @@ use std::sync::Arc;
 use weave_mesh::channel::ChannelContext;
 
 use super::ipv6::is_internal;
-use super::{Filter, Names, TOMBSTONE_LIFE, tombstone};
-use crate::entry::{Id, State};
+use super::{NameFilter, Names, TOMBSTONE_LIFE, tombstone};
+use crate::entry::{DnsEntryId, DnsEntryState};
 
-impl Filter {
+impl NameFilter {
     /// Returns whether an entry has the container and the address of the filter, whatever its name.
-    fn matches_owner(&self, id: &Id) -> bool {
+    fn matches_owner(&self, id: &DnsEntryId) -> bool {
         self.container
             .as_deref()
             .is_none_or(|c| c == id.container())
@@ -21,7 +21,7 @@ impl Filter {
 
 impl Names {
     /// Deletes the matching names of this host, also in their projects, and returns their number.
-    pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
+    pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &NameFilter) -> usize {
         let Some(name) = &filter.name else {
             return self.delete_where(out, |id| filter.matches_owner(id));
         };
@@ -51,8 +51,8 @@ impl Names {
         self.delete_where(out, |id| id.container() == container);
     }
 
-    /// Deletes the names of all Docker containers that are not running. `is_docker` recognises the IDs of Docker
-    /// containers.
+    /// Deletes the names of all Docker containers that are not running. `is_docker` recognises the
+    /// IDs of Docker containers.
     pub fn remove_stopped_containers(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -68,7 +68,7 @@ impl Names {
     pub(super) fn delete_where(
         &mut self,
         out: &mut dyn ChannelContext,
-        predicate: impl Fn(&Id) -> bool,
+        predicate: impl Fn(&DnsEntryId) -> bool,
     ) -> usize {
         let withheld: Vec<_> = self
             .withheld
@@ -83,7 +83,7 @@ impl Names {
     pub(super) fn delete_any_where(
         &mut self,
         out: &mut dyn ChannelContext,
-        predicate: impl Fn(&Id) -> bool,
+        predicate: impl Fn(&DnsEntryId) -> bool,
     ) -> usize {
         let deleted: Vec<_> = self
             .of_origin(self.local_peer)
@@ -93,7 +93,7 @@ impl Names {
 
         self.latest = out.now();
         for (id, version) in &deleted {
-            let state = State {
+            let state = DnsEntryState {
                 version: *version,
                 tombstone: tombstone(out),
             };

@@ -1,6 +1,7 @@
-//! Entries of peers that have vanished from the topology (control.md 2.2). Usually only a daemon restarts, that of the peer or
-//! of a relay, and the containers keep running. Such entries are therefore *retained*: they are answered, but not gossiped,
-//! until the peer sends its names again, leaves for good, or stays away for too long.
+//! Entries of peers that have vanished from the topology (control.md 2.2). Usually only a daemon
+//! restarts, that of the peer or of a relay, and the containers keep running. Such entries are
+//! therefore *retained*: they are answered, but not gossiped, until the peer sends its names again,
+//! leaves for good, or stays away for too long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +11,17 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::{MAX_ENTRIES, Names};
-use crate::entry::{Id, State};
+use crate::entry::{DnsEntryId, DnsEntryState};
 
-/// Time for which entries are retained: as long as the kernel keeps forwarding to a disconnected peer.
+/// Time for which entries are retained: as long as the kernel keeps forwarding to a disconnected
+/// peer.
 const RETENTION: Duration = Duration::from_secs(60);
 /// Minimum time that a returning peer gets to send the rest of its names after the first.
 const RESEND_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
-pub(super) struct Retained {
-    state: State,
+pub(super) struct RetainedDnsEntry {
+    state: DnsEntryState,
     until: Now,
 }
 
@@ -43,7 +45,7 @@ impl Names {
         let until = now + RETENTION;
         for (id, state) in theirs.into_iter().take(room) {
             self.index_address(&id);
-            self.retained.insert(id, Retained { state, until });
+            self.retained.insert(id, RetainedDnsEntry { state, until });
         }
     }
 
@@ -56,7 +58,8 @@ impl Names {
     }
 
     pub(super) fn expire_retained(&mut self, now: Now) {
-        // A peer that returns from a backup, or without its data, sends no tombstones for the names that it has forgotten.
+        // A peer that returns from a backup, or without its data, sends no tombstones for the names
+        // that it has forgotten.
         for (id, retained) in &mut self.retained {
             if self.by_origin.contains_key(&id.origin()) {
                 retained.until = retained.until.min(now + RESEND_TIME);
@@ -66,7 +69,7 @@ impl Names {
         self.release_where(|_, retained| retained.until <= now);
     }
 
-    fn release_where(&mut self, predicate: impl Fn(&Id, &Retained) -> bool) {
+    fn release_where(&mut self, predicate: impl Fn(&DnsEntryId, &RetainedDnsEntry) -> bool) {
         let gone: Vec<_> = self
             .retained
             .extract_if(.., |id, retained| predicate(id, retained))
@@ -77,7 +80,7 @@ impl Names {
         }
     }
 
-    pub(super) fn retained_state(&self, id: &Id) -> Option<State> {
+    pub(super) fn retained_state(&self, id: &DnsEntryId) -> Option<DnsEntryState> {
         self.retained.get(id).map(|retained| retained.state)
     }
 
@@ -85,8 +88,10 @@ impl Names {
     pub(super) fn retained_named<'a>(
         &'a self,
         lower: &'a str,
-    ) -> impl Iterator<Item = (&'a Id, State)> {
-        let from = self.retained.range::<Id, _>(Id::lower_bound(lower)..);
+    ) -> impl Iterator<Item = (&'a DnsEntryId, DnsEntryState)> {
+        let from = self
+            .retained
+            .range::<DnsEntryId, _>(DnsEntryId::lower_bound(lower)..);
         from.map_while(move |(id, retained)| {
             (**id.lower() == *lower).then_some((&**id, retained.state))
         })

@@ -1,4 +1,5 @@
-//! Entries in a cluster with host keys: their signatures (wire.md 13.10), and which of them are authorized (control.md 2.10).
+//! Entries in a cluster with host keys: their signatures (wire.md 13.10), and which of them are
+//! authorized (control.md 2.10).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,25 +7,26 @@ use std::sync::Arc;
 
 use weave_membership::members::Members;
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::signing::{Keys as _, Signature, Subject};
+use weave_mesh::signing::{MemberKeys as _, Signature, SignedSubject};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::{Ids, Names, Received, is_internal};
-use crate::authority::{Authority, Refusal};
-use crate::entry::{Id, MAX_VERSION, State};
+use super::{Ids, Names, ReceivedDnsEntry, is_internal};
+use crate::authority::{NameAuthority, NameRefusal};
+use crate::entry::{DnsEntryId, DnsEntryState, MAX_VERSION};
 use crate::versions::signed_bytes;
 
 /// Keys of a locked cluster, and the signatures of the stored entries.
 #[derive(Debug)]
-pub(super) struct Signed {
+pub(super) struct EntrySignatures {
     members: Arc<Members>,
     /// Entries of this host are signed when they are first sent.
-    signatures: BTreeMap<Arc<Id>, Signature>,
+    signatures: BTreeMap<Arc<DnsEntryId>, Signature>,
 }
 
 impl Names {
-    /// Sets the members of a locked cluster. Returns true if entries were dropped, which neighbours have to send again.
+    /// Sets the members of a locked cluster. Returns true if entries were dropped, which neighbours
+    /// have to send again.
     pub fn set_members(&mut self, out: &mut dyn ChannelContext, members: Arc<Members>) -> bool {
         if let Some(signed) = &mut self.signed {
             signed.members = members;
@@ -32,7 +34,7 @@ impl Names {
         }
 
         let signatures = BTreeMap::new();
-        self.signed = Some(Signed {
+        self.signed = Some(EntrySignatures {
             members,
             signatures,
         });
@@ -63,11 +65,11 @@ impl Names {
         self.signed.is_some()
     }
 
-    /// Returns the state of a new entry. With host keys its version begins at the time, so that no tombstone of an earlier
-    /// entry, which a relay may have kept, is later.
-    pub(super) fn first_state(&self, out: &dyn ChannelContext) -> State {
+    /// Returns the state of a new entry. With host keys its version begins at the time, so that no
+    /// tombstone of an earlier entry, which a relay may have kept, is later.
+    pub(super) fn first_state(&self, out: &dyn ChannelContext) -> DnsEntryState {
         let milliseconds = out.unix_now().unsigned_abs().saturating_mul(1000);
-        State {
+        DnsEntryState {
             version: if self.is_locked() {
                 milliseconds & MAX_VERSION
             } else {
@@ -77,15 +79,16 @@ impl Names {
         }
     }
 
-    /// Returns whether a received entry may be merged. The signature is verified only if the entry would change something.
-    pub(super) fn is_acceptable(&self, received: &Received) -> bool {
-        let Received {
+    /// Returns whether a received entry may be merged. The signature is verified only if the entry
+    /// would change something.
+    pub(super) fn is_acceptable(&self, received: &ReceivedDnsEntry) -> bool {
+        let ReceivedDnsEntry {
             id,
             state,
             signature,
             ..
         } = received;
-        let Some(Signed { members, .. }) = &self.signed else {
+        let Some(EntrySignatures { members, .. }) = &self.signed else {
             return true;
         };
 
@@ -95,28 +98,32 @@ impl Names {
         is_old
             || members.accepts(
                 id.origin(),
-                Subject::Name,
+                SignedSubject::Name,
                 &signed_bytes(id, *state),
                 signature.as_ref(),
             )
     }
 
     /// Notes the signature of a stored entry's current state.
-    pub(super) fn keep_signature(&mut self, id: &Arc<Id>, signature: Option<Signature>) {
+    pub(super) fn keep_signature(&mut self, id: &Arc<DnsEntryId>, signature: Option<Signature>) {
         if let Some((signed, signature)) = self.signed.as_mut().zip(signature) {
             signed.signatures.insert(Arc::clone(id), signature);
         }
     }
 
-    pub(super) fn drop_signature(&mut self, id: &Id) {
+    pub(super) fn drop_signature(&mut self, id: &DnsEntryId) {
         if let Some(signed) = &mut self.signed {
             signed.signatures.remove(id);
         }
     }
 
     /// Returns the signature of a stored entry; `None` unless the cluster is locked.
-    pub(crate) fn signature(&mut self, id: &Arc<Id>, state: State) -> Option<Signature> {
-        let Signed {
+    pub(crate) fn signature(
+        &mut self,
+        id: &Arc<DnsEntryId>,
+        state: DnsEntryState,
+    ) -> Option<Signature> {
+        let EntrySignatures {
             members,
             signatures,
         } = self.signed.as_mut()?;
@@ -124,7 +131,7 @@ impl Names {
         if id.origin() == self.local_peer && !signatures.contains_key(id) {
             signatures.insert(
                 Arc::clone(id),
-                members.sign(Subject::Name, &signed_bytes(id, state)),
+                members.sign(SignedSubject::Name, &signed_bytes(id, state)),
             );
         }
 
@@ -132,7 +139,7 @@ impl Names {
     }
 
     /// Sets what each host may name, and marks the answers that this changes.
-    pub fn set_authority(&mut self, authority: Authority) {
+    pub fn set_authority(&mut self, authority: NameAuthority) {
         let changed = match &self.authority {
             Some(earlier) => authority.changed_since(earlier),
             None => {
@@ -162,12 +169,12 @@ impl Names {
 
     /// Returns what each host may name; `None` if every host may name anything.
     #[must_use]
-    pub fn authority(&self) -> Option<&Authority> {
+    pub fn authority(&self) -> Option<&NameAuthority> {
         self.authority.as_ref()
     }
 
     /// Returns whether an entry is answered. This host trusts its own.
-    pub(super) fn counts(&self, id: &Id) -> bool {
+    pub(super) fn counts(&self, id: &DnsEntryId) -> bool {
         id.origin() == self.local_peer
             || is_internal(id)
             || self
@@ -178,7 +185,7 @@ impl Names {
 
     /// Returns whether an entry may also lead to a further address, which its own implies.
     #[must_use]
-    pub fn may_lead_to(&self, id: &Id, address: IpAddr) -> bool {
+    pub fn may_lead_to(&self, id: &DnsEntryId, address: IpAddr) -> bool {
         id.origin() == self.local_peer
             || self
                 .authority
@@ -189,9 +196,9 @@ impl Names {
     /// Returns the names of a host that `authority` refuses, with the reasons.
     pub fn refused<'a>(
         &'a self,
-        authority: &'a Authority,
+        authority: &'a NameAuthority,
         host: PeerName,
-    ) -> impl Iterator<Item = (&'a Id, Refusal)> {
+    ) -> impl Iterator<Item = (&'a DnsEntryId, NameRefusal)> {
         self.of_origin(host)
             .filter(|(id, state)| state.is_live() && !is_internal(id))
             .filter_map(|(id, _)| Some((&**id, authority.check(id, &self.domain).err()?)))

@@ -8,22 +8,23 @@ use weave_mesh::channel::ChannelContext;
 
 use super::ipv6::is_internal;
 use super::{Ids, MAX_PER_ORIGIN, NameError, Names};
-use crate::entry::Id;
+use crate::entry::DnsEntryId;
 
-/// Names of this host that are registered, but not published because their addresses lead elsewhere.
+/// Names of this host that are registered, but not published because their addresses lead
+/// elsewhere.
 #[derive(Debug, Default)]
-pub(super) struct Withheld {
+pub(super) struct WithheldNames {
     pub(super) addresses: BTreeSet<IpAddr>,
     pub(super) ids: Ids,
 }
 
 /// Returns whether an entry is a name for one of these addresses.
-fn is_affected(id: &Id, addresses: &BTreeSet<IpAddr>) -> bool {
+fn is_affected(id: &DnsEntryId, addresses: &BTreeSet<IpAddr>) -> bool {
     !is_internal(id) && addresses.contains(&id.ip())
 }
 
 impl Names {
-    pub(super) fn insert_withheld(&mut self, id: Arc<Id>) -> Result<(), NameError> {
+    pub(super) fn insert_withheld(&mut self, id: Arc<DnsEntryId>) -> Result<(), NameError> {
         if self.withheld.ids.len() >= MAX_PER_ORIGIN {
             return Err(NameError::TooMany(MAX_PER_ORIGIN));
         }
@@ -32,8 +33,9 @@ impl Names {
         Ok(())
     }
 
-    /// Takes this host's names for these addresses out of the cluster, and publishes those that earlier calls have withheld
-    /// for other addresses. Withheld names stay registered: they are saved, and can be removed.
+    /// Takes this host's names for these addresses out of the cluster, and publishes those that
+    /// earlier calls have withheld for other addresses. Withheld names stay registered: they are
+    /// saved, and can be removed.
     pub fn withhold(&mut self, out: &mut dyn ChannelContext, addresses: BTreeSet<IpAddr>) {
         if addresses == self.withheld.addresses {
             return;

@@ -1,14 +1,16 @@
-//! What this host knows about the names of other peers across restarts, theirs and its own (control.md 2.2).
+//! What this host knows about the names of other peers across restarts, theirs and its own
+//! (control.md 2.2).
 //!
-//! A peer without a route is *away* for [`RESTART_TIME`], and still counts as reachable. The store lists the reachable peers, and
-//! which of them answer for each *subject*: a name, or the address of a reverse lookup. After a start, all saved peers are away
-//! and all saved subjects are *expected*, until the peers have sent them again. Nothing is ever answered from the store, which
+//! A peer without a route is *away* for [`RESTART_TIME`], and still counts as reachable. The store
+//! lists the reachable peers, and which of them answer for each *subject*: a name, or the address
+//! of a reverse lookup. After a start, all saved peers are away and all saved subjects are
+//! *expected*, until the peers have sent them again. Nothing is ever answered from the store, which
 //! may be outdated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_names::gaps::{Expected, Gaps};
+use weave_names::gaps::{ExpectedNames, ZoneGaps};
 use weave_types::Now;
 use weave_types::address::IpNetwork;
 use weave_types::name::PeerName;
@@ -27,14 +29,15 @@ const RESTART_TIME: Duration = Duration::from_secs(15);
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Time without progress after which the expected subjects of connected peers count as deleted.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum interval between saves, which would otherwise delay those of addresses in a busy cluster.
+/// Minimum interval between saves, which would otherwise delay those of addresses in a busy
+/// cluster.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Peers by subject.
 pub(crate) type Origins = BTreeMap<String, BTreeSet<PeerName>>;
 
 /// Wait for the other peers after a start.
-struct Wait {
+struct StartupWait {
     /// Subjects, each with the peers that have sent it so far.
     expected: Origins,
     /// Time at which a peer or a subject was last back.
@@ -50,7 +53,7 @@ pub(crate) struct RemoteNames {
     routed: BTreeSet<PeerName>,
     /// Peers that are away, each with the time at which it becomes unreachable.
     away: BTreeMap<PeerName, Now>,
-    wait: Option<Wait>,
+    wait: Option<StartupWait>,
     /// Whether the zone has the current gaps.
     is_published: bool,
     /// Content of the store, including `unsaved`.
@@ -64,7 +67,7 @@ impl RemoteNames {
         let ends = now + RESTART_TIME;
         let peers = saved.get(ALL_PEERS).into_iter().flatten();
         let subjects = saved.keys().filter(|subject| *subject != ALL_PEERS);
-        let wait = Wait {
+        let wait = StartupWait {
             expected: subjects
                 .map(|subject| (subject.clone(), BTreeSet::new()))
                 .collect(),
@@ -168,7 +171,7 @@ impl RemoteNames {
     }
 
     /// Returns what the zone lacks, if that has changed.
-    pub(super) fn take_gaps(&mut self, now: Now) -> Option<Gaps> {
+    pub(super) fn take_gaps(&mut self, now: Now) -> Option<ZoneGaps> {
         if self.wait_deadline().is_some_and(|at| at <= now)
             && let Some(wait) = self.wait.take()
         {
@@ -181,10 +184,10 @@ impl RemoteNames {
 
         self.is_published = true;
         let Some(wait) = &self.wait else {
-            return Some(Gaps::Nothing);
+            return Some(ZoneGaps::Nothing);
         };
         let subjects = wait.expected.keys().map(String::as_str);
-        Some(Gaps::OtherPeers(Expected::new(
+        Some(ZoneGaps::OtherPeers(ExpectedNames::new(
             subjects,
             self.ranges.clone(),
         )))

@@ -1,30 +1,32 @@
-//! Commit order: changes of the allocator are saved before the answers and messages that depend on them are sent.
+//! Commit order: changes of the allocator are saved before the answers and messages that depend on
+//! them are sent.
 
-use weave_ipam::allocator::{CHANNEL, Persisted};
+use weave_ipam::allocator::{CHANNEL, PersistedIpam};
 use weave_ipam::delegations;
 use weave_ipam::operations::IpamError;
 use weave_mesh::ConnId;
 use weave_mesh::outgoing::has_local_state;
 
-use super::{Node, Stage};
-use crate::addresses::{Addresses, Timing};
-use crate::parts::Gossip;
-use crate::saving::{Held, Then};
-use crate::{ConnectionCommand, Output, RequestError, Save, SaveFailure, Time};
+use super::{Node, NodeStage};
+use crate::addresses::{AnswerTiming, HostAllocator};
+use crate::parts::NodeGossip;
+use crate::saving::{AfterSaveAction, HeldOutput};
+use crate::{ConnectionCommand, NodeOutput, RequestError, Save, SaveFailure, Time};
 
 impl Node {
-    /// Sends messages and answers, or holds them back until the allocator's changes are saved. While one save is in
-    /// progress, further changes wait and are saved together.
+    /// Sends messages and answers, or holds them back until the allocator's changes are saved.
+    /// While one save is in progress, further changes wait and are saved together.
     pub(super) fn commit(&mut self, time: Time) {
-        // Messages are encoded before the changes are taken, so that the save covers everything they contain.
+        // Messages are encoded before the changes are taken, so that the save covers everything
+        // they contain.
         let mut messages = self.take_messages(time);
         let is_busy = self.saving.holds_output();
 
         let mut addresses = self.gossip.parts.addresses.as_mut();
-        let answers = addresses.as_deref_mut().map(Addresses::take_answers);
+        let answers = addresses.as_deref_mut().map(HostAllocator::take_answers);
         for ((id, result), timing) in answers.unwrap_or_default() {
-            if timing == Timing::BeforeSave {
-                self.out.push(Output::Answer(id, result))
+            if timing == AnswerTiming::BeforeSave {
+                self.out.push(NodeOutput::Answer(id, result))
             } else {
                 self.held.answers.push((id, result))
             }
@@ -36,7 +38,7 @@ impl Node {
         let mut changes = if is_busy {
             None
         } else {
-            addresses.and_then(Addresses::take_changes)
+            addresses.and_then(HostAllocator::take_changes)
         };
         if changes.is_some() {
             self.check_layout();
@@ -47,7 +49,7 @@ impl Node {
         // A paused allocator changes nothing by itself: these changes came from other peers.
         if is_paused && let Some(changes) = changes.take() {
             self.saving
-                .start(Save::LearntAddresses(changes), Then::Nothing);
+                .start(Save::LearntAddresses(changes), AfterSaveAction::Nothing);
         }
 
         if !is_busy && changes.is_none() {
@@ -67,14 +69,14 @@ impl Node {
         if let Some(changes) = changes {
             let held = std::mem::take(&mut self.held);
             self.saving
-                .start(Save::Addresses(changes), Then::Release(held));
+                .start(Save::Addresses(changes), AfterSaveAction::Release(held));
         }
     }
 
     /// Takes messages from the mesh for all connections that have room.
     fn take_messages(&mut self, time: Time) -> Vec<(ConnId, Vec<u8>)> {
         let mut messages = Vec::new();
-        if matches!(self.stage, Stage::Stopped) {
+        if matches!(self.stage, NodeStage::Stopped) {
             return messages;
         }
 
@@ -90,13 +92,14 @@ impl Node {
         messages
     }
 
-    /// Sends a message while the allocator has unsaved changes, unless it may reveal them. Messages that wait leave
-    /// their room to later ones, so that a hanging disk never blocks a connection.
+    /// Sends a message while the allocator has unsaved changes, unless it may reveal them. Messages
+    /// that wait leave their room to later ones, so that a hanging disk never blocks a connection.
     fn send_or_hold(&mut self, time: Time, conn: ConnId, body: Vec<u8>) {
-        if !Gossip::tells_of_addresses(self.identity.name, &body) {
+        if !NodeGossip::tells_of_addresses(self.identity.name, &body) {
             self.send(conn, body);
         } else if self.links.holds_too_many(conn) {
-            // Periodic gossip and repeated requests make up for the loss, as after a broken connection.
+            // Periodic gossip and repeated requests make up for the loss, as after a broken
+            // connection.
             self.links.discard(time.now, conn);
         } else {
             self.held.messages.push((conn, body));
@@ -110,9 +113,9 @@ impl Node {
         }
     }
 
-    fn release(&mut self, held: Held) {
+    fn release(&mut self, held: HeldOutput) {
         for (id, result) in held.answers {
-            self.out.push(Output::Answer(id, result));
+            self.out.push(NodeOutput::Answer(id, result));
         }
         for (conn, body) in held.messages {
             self.send(conn, body);
@@ -123,17 +126,23 @@ impl Node {
         let why = result.as_ref().err().map(|failure| failure.why.clone());
         let done = why.clone().map(RequestError::NotSaved).map_or(Ok(()), Err);
         match (self.saving.finish(), result) {
-            (Then::Release(held), Ok(())) => self.release(held),
-            (Then::Release(held), Err(failure)) => self.roll_back(time, held, failure.addresses),
-            (Then::Updated(waiting) | Then::Retried(waiting), _) => self.answer_all(waiting, done),
-            (Then::Retarget(id, change), result) => {
-                if result.is_ok() && !matches!(self.stage, Stage::Stopped) {
+            (AfterSaveAction::Release(held), Ok(())) => self.release(held),
+            (AfterSaveAction::Release(held), Err(failure)) => {
+                self.roll_back(time, held, failure.addresses)
+            }
+            (AfterSaveAction::Updated(waiting) | AfterSaveAction::Retried(waiting), _) => {
+                self.answer_all(waiting, done)
+            }
+            (AfterSaveAction::Retarget(id, change), result) => {
+                if result.is_ok() && !matches!(self.stage, NodeStage::Stopped) {
                     self.retarget(time, change);
                 }
                 self.answer_all((id != super::members::INTERNAL).then_some(id), done);
             }
-            (Then::Credentials(waiting), _) => self.on_credentials_saved(time, waiting, why),
-            (Then::Tell(id, reply), result) => {
+            (AfterSaveAction::Credentials(waiting), _) => {
+                self.on_credentials_saved(time, waiting, why)
+            }
+            (AfterSaveAction::Tell(id, reply), result) => {
                 let result = result.map(|()| reply).map_err(|failure| {
                     RequestError::Internal(format!(
                         "the change is in force but cannot be saved, so this host may accept the previous password after a \
@@ -141,16 +150,16 @@ impl Node {
                         failure.why
                     ))
                 });
-                self.out.push(Output::Answer(id, result));
+                self.out.push(NodeOutput::Answer(id, result));
             }
-            (Then::Member, result) => self.is_member_saved = result.is_ok(),
-            (Then::Nothing, _) => {}
+            (AfterSaveAction::Member, result) => self.is_member_saved = result.is_ok(),
+            (AfterSaveAction::Nothing, _) => {}
         }
     }
 
-    /// Undoes the allocator's unsaved changes, and refuses all requests to it. Their clients repeat them, and those that
-    /// need no disk then succeed.
-    fn roll_back(&mut self, time: Time, first: Held, on_disk: Option<Persisted>) {
+    /// Undoes the allocator's unsaved changes, and refuses all requests to it. Their clients repeat
+    /// them, and those that need no disk then succeed.
+    fn roll_back(&mut self, time: Time, first: HeldOutput, on_disk: Option<PersistedIpam>) {
         let second = std::mem::take(&mut self.held);
         let addresses = self.gossip.parts.addresses.as_mut();
         let waiting = addresses.map(|addresses| addresses.roll_back(on_disk));
@@ -193,13 +202,13 @@ impl Node {
             .parts
             .addresses
             .as_mut()
-            .map(Addresses::allocator_mut);
+            .map(HostAllocator::allocator_mut);
         if let Some(allocator) =
             allocator.filter(|allocator| failure.is_none() && allocator.is_read_only())
         {
             allocator.set_read_only(false);
             // Addresses in use could not be recorded meanwhile.
-            self.out.push(Output::FindAttached);
+            self.out.push(NodeOutput::FindAttached);
         }
 
         self.saving.set_failure(time.now, failure);

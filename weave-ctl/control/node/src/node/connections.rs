@@ -7,21 +7,23 @@ use std::time::Duration;
 use weave_mesh::ConnId;
 use weave_mesh::candidates::OwnAddresses;
 use weave_mesh::core as mesh;
-use weave_mesh::handshake::{DIALECT, Dialect, Features};
-use weave_mesh::message::Message;
+use weave_mesh::handshake::{DIALECT, Dialect, PeerFeatures};
+use weave_mesh::message::MeshMessage;
 use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::socket_address::is_link_local;
 
 use super::Node;
 use crate::passwords::REVOKED;
 use crate::saving::TargetChange;
-use crate::{ConnectionCommand, Handshake, KNOWN_PEERS_KEY, Targets, Time, UDP_ADDRESSES_KEY};
+use crate::{
+    ConnectionCommand, KNOWN_PEERS_KEY, NodeHandshake, PeersToDial, Time, UDP_ADDRESSES_KEY,
+};
 
 /// Minimum interval between writes of the addresses of peers: many appear when a cluster starts.
 const SAVE_PEERS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Says which of two hosts with different protocol versions has to be upgraded.
-fn version_advice(features: &Features) -> String {
+fn version_advice(features: &PeerFeatures) -> String {
     let (key, ours) = DIALECT;
     let theirs: u32 = features
         .extra
@@ -40,7 +42,7 @@ fn version_advice(features: &Features) -> String {
 }
 
 impl Node {
-    pub(super) fn on_connected(&mut self, time: Time, handshake: Handshake) {
+    pub(super) fn on_connected(&mut self, time: Time, handshake: NodeHandshake) {
         let done = handshake.mesh;
         let trust = &mut self.gossip.parts.trust;
         let admitted = if done.features.dialect() == Dialect::Unsupported {
@@ -69,12 +71,12 @@ impl Node {
             self.connection(ConnectionCommand::Close(done.conn));
 
             let failed = match done.dialled {
-                None => mesh::Input::AcceptFailed {
+                None => mesh::MeshInput::AcceptFailed {
                     remote: done.remote,
                     error,
                 },
-                Some(target) if done.is_over_udp => mesh::Input::UdpDialFailed { target },
-                Some(target) => mesh::Input::DialFailed {
+                Some(target) if done.is_over_udp => mesh::MeshInput::UdpDialFailed { target },
+                Some(target) => mesh::MeshInput::DialFailed {
                     target,
                     error,
                     connected: true,
@@ -91,14 +93,14 @@ impl Node {
         let key = if is_trusted { None } else { handshake.session };
         self.links.add(done.conn, handshake.local, done.remote, key);
         self.gossip
-            .handle(time, mesh::Input::HandshakeDone(Box::new(done)));
+            .handle(time, mesh::MeshInput::HandshakeDone(Box::new(done)));
     }
 
     /// Closes a connection, and tells the mesh why.
     pub(super) fn close(&mut self, time: Time, conn: ConnId, error: ConnectionError) {
         self.disconnect(conn);
         self.gossip
-            .handle(time, mesh::Input::Closed { conn, error });
+            .handle(time, mesh::MeshInput::Closed { conn, error });
     }
 
     pub(super) fn disconnect(&mut self, conn: ConnId) {
@@ -114,23 +116,23 @@ impl Node {
 
     pub(super) fn prove_password(&mut self, time: Time, conn: ConnId) {
         if let Some(proof) = self.keyring.take_proof(conn) {
-            self.gossip.send(time, conn, Message::Password(proof));
+            self.gossip.send(time, conn, MeshMessage::Password(proof));
         }
     }
 
     /// Handles a neighbour's proof of its password or its key. Other messages are left to the mesh.
-    pub(super) fn receive_proof(&mut self, conn: ConnId, message: &Message) {
-        if let Message::Password(proof) = message {
+    pub(super) fn receive_proof(&mut self, conn: ConnId, message: &MeshMessage) {
+        if let MeshMessage::Password(proof) = message {
             self.keyring.receive(conn, *proof);
-        } else if let Message::Key(proof) = message
+        } else if let MeshMessage::Key(proof) = message
             && let Some(key) = self.keyring.proved_key(conn, proof)
         {
             self.gossip.parts.trust.set_key(conn, key);
         }
     }
 
-    /// Closes connections whose local address has gone. The peers are dialled again from another address, without
-    /// waiting for a TCP timeout.
+    /// Closes connections whose local address has gone. The peers are dialled again from another
+    /// address, without waiting for a TCP timeout.
     pub(super) fn on_host_addresses(&mut self, time: Time, addresses: BTreeSet<IpAddr>) {
         let gone: Vec<_> = self
             .links
@@ -158,19 +160,21 @@ impl Node {
             interfaces: self.paths.own_addresses().to_vec(),
             translated: translated.iter().map(|address| address.ip()).collect(),
         };
-        self.gossip.handle(time, mesh::Input::OwnAddresses(own));
+        self.gossip.handle(time, mesh::MeshInput::OwnAddresses(own));
     }
 
     pub(super) fn retarget(&mut self, time: Time, change: TargetChange) {
         match change {
-            TargetChange::Forget(peers) => self.gossip.handle(time, mesh::Input::Forget { peers }),
+            TargetChange::Forget(peers) => {
+                self.gossip.handle(time, mesh::MeshInput::Forget { peers })
+            }
             TargetChange::Connect(targets) => {
-                let Targets { names, replace, .. } = targets;
+                let PeersToDial { names, replace, .. } = targets;
                 let peers = targets.known;
                 self.gossip
-                    .handle(time, mesh::Input::Connect { peers, replace });
+                    .handle(time, mesh::MeshInput::Connect { peers, replace });
                 self.gossip
-                    .handle(time, mesh::Input::ConnectByName { names });
+                    .handle(time, mesh::MeshInput::ConnectByName { names });
                 self.announce_known_peers();
                 self.update_claim();
             }

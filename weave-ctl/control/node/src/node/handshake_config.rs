@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use weave_ipam::allocator::Allocator;
 use weave_mesh::channel::FEATURE_IMPLEMENTATION;
-use weave_mesh::handshake::{DIALECT, Features};
-use weave_mesh::name_claim::{Claim, Stake};
+use weave_mesh::handshake::{DIALECT, PeerFeatures};
+use weave_mesh::name_claim::{NameStake, PeerNameClaim};
 use weave_mesh::reconcile;
 use weave_paths::feature::IPV6_PREFIX;
-use weave_paths::key_exchange::Credentials;
+use weave_paths::key_exchange::ExchangeCredentials;
 
-use super::{Node, Stage};
-use crate::{ConnectionCommand, HandshakeConfig, Output, Time};
+use super::{Node, NodeStage};
+use crate::{ConnectionCommand, HandshakeConfig, NodeOutput, Time};
 
 impl Node {
     /// Updates the claim to the peer name in the mesh and in handshakes.
     pub(super) fn update_claim(&mut self) {
-        let claim = Claim {
+        let claim = PeerNameClaim {
             standing: self.gossip.mesh.standing(),
             stake: self.name_stake(),
             since: self.identity.since,
@@ -31,23 +31,24 @@ impl Node {
     }
 
     /// Returns what this host would lose by giving up its peer name.
-    fn name_stake(&self) -> Stake {
+    fn name_stake(&self) -> NameStake {
         if self.config.is_name_given && !self.has_bound_name() {
-            // A name that is bound to a key is excluded, because one of two hosts with the same key has to give way.
-            Stake::Chosen
+            // A name that is bound to a key is excluded, because one of two hosts with the same key
+            // has to give way.
+            NameStake::Chosen
         } else if self.hold.is_some() {
             // A restored copy gives way to an original that still runs.
-            Stake::Nothing
+            NameStake::Nothing
         } else if self.gossip.parts.policy.ports().iter().next().is_some() {
-            Stake::Containers
+            NameStake::Containers
         } else if self
             .gossip
             .allocator()
             .is_some_and(|allocator| allocator.ring().owns(self.identity.name))
         {
-            Stake::Space
+            NameStake::Space
         } else {
-            Stake::Nothing
+            NameStake::Nothing
         }
     }
 
@@ -55,7 +56,7 @@ impl Node {
     pub(super) fn update_path_credentials(&mut self) {
         let passwords = self.keyring.passwords().cloned();
         let host = self.gossip.parts.trust.credentials().cloned();
-        let mut credentials = Credentials::new(passwords, host);
+        let mut credentials = ExchangeCredentials::new(passwords, host);
         if let Some(nodes) = &self.nodes {
             credentials = credentials.with_nodes(nodes.key().clone(), nodes.list());
         }
@@ -69,7 +70,8 @@ impl Node {
         )));
     }
 
-    /// Returns this host's part of handshakes, until [`ConnectionCommand::HandshakeConfig`] replaces it.
+    /// Returns this host's part of handshakes, until [`ConnectionCommand::HandshakeConfig`]
+    /// replaces it.
     #[must_use]
     pub fn handshake_config(&self) -> HandshakeConfig {
         let implementation = format!("weave-ctl {}", weave_types::VERSION);
@@ -84,10 +86,10 @@ impl Node {
         if let Some(range) = self.config.ipv6 {
             extra.insert(IPV6_PREFIX.to_owned(), range.prefix().to_string());
         }
-        extra.extend(self.claim.iter().flat_map(Claim::features));
+        extra.extend(self.claim.iter().flat_map(PeerNameClaim::features));
         extra.extend(self.gossip.mesh.lost_connections());
 
-        let mut features = Features {
+        let mut features = PeerFeatures {
             name: self.identity.name,
             nickname: self.config.nickname.clone(),
             uid: self.claim.map_or(0, |claim| claim.uid),
@@ -112,15 +114,17 @@ impl Node {
         credentials.is_some_and(|ours| ours.own().is_some())
     }
 
-    /// Saves a random name, because another live peer keeps the current one. A clone of a host with a key cannot do that, and
-    /// disconnects.
+    /// Saves a random name, because another live peer keeps the current one. A clone of a host with
+    /// a key cannot do that, and disconnects.
     pub(super) fn take_new_name(&mut self, time: Time, why: &str) {
-        if matches!(self.stage, Stage::Renamed | Stage::Stopped) {
+        if matches!(self.stage, NodeStage::Renamed | NodeStage::Stopped) {
             return;
         } else if self.has_bound_name() {
             tracing::error!(error = %why, "This host is a clone, and disconnects");
             self.gossip.parts.trust.is_clone = true;
-            return self.gossip.handle(time, weave_mesh::core::Input::Shutdown);
+            return self
+                .gossip
+                .handle(time, weave_mesh::core::MeshInput::Shutdown);
         }
 
         let Some(mut next) = self
@@ -136,7 +140,7 @@ impl Node {
         next.had_ring |= self.gossip.allocator().is_some_and(Allocator::has_ring);
         tracing::warn!(peer = %next.name, reason = %why, "This host takes a new peer name");
         self.saving.update([next.update()]);
-        self.stage = Stage::Renamed;
-        self.out.push(Output::Renamed);
+        self.stage = NodeStage::Renamed;
+        self.out.push(NodeOutput::Renamed);
     }
 }

@@ -1,10 +1,10 @@
-//! Gossip channel `weave-paths` (wire.md 14.2, 14.5): messages between indirect peers, and the notice that the cluster has
-//! hosts which know nothing of them.
+//! Gossip channel `weave-paths` (wire.md 14.2, 14.5): messages between indirect peers, and the
+//! notice that the cluster has hosts which know nothing of them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_paths::message::Message;
+use weave_paths::message::PathMessage;
 use weave_types::name::PeerName;
 
 use super::{Node, TICK};
@@ -20,7 +20,7 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Reason to consider sending a notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(super) enum NoticeTrigger {
     /// The periodic timer.
     Tick,
     /// Any other input.
@@ -28,7 +28,7 @@ pub(super) enum Occasion {
 }
 
 impl Node {
-    pub(super) fn send_to_indirect(&mut self, time: Time, to: PeerName, message: Message) {
+    pub(super) fn send_to_indirect(&mut self, time: Time, to: PeerName, message: PathMessage) {
         let text = serde_json::to_string(&message).unwrap_or_default();
         // The message may be dropped, because the paths retransmit lost ones.
         if !self.gossip.mesh.has_room_for_unicast(to, text.len()) {
@@ -61,12 +61,13 @@ impl Node {
         }
     }
 
-    /// Tells all peers if a neighbour is an older host, unless another peer has just done so or nothing is relayed.
-    pub(super) fn give_notice(&mut self, time: Time, occasion: Occasion) {
+    /// Tells all peers if a neighbour is an older host, unless another peer has just done so or
+    /// nothing is relayed.
+    pub(super) fn give_notice(&mut self, time: Time, occasion: NoticeTrigger) {
         let mesh = &self.gossip.mesh;
         let pause = match occasion {
-            Occasion::Tick => TICK / 2,
-            Occasion::Event => NOTICE_INTERVAL,
+            NoticeTrigger::Tick => TICK / 2,
+            NoticeTrigger::Event => NOTICE_INTERVAL,
         };
         let count = mesh.peer_count();
 

@@ -1,8 +1,10 @@
-//! Membership of a Kubernetes node: only the peers on the [`NodeList`] are admitted (control.md 5.6).
+//! Membership of a Kubernetes node: only the peers on the [`NodeList`] are admitted (control.md
+//! 5.6).
 //!
 //! # States
-//! A node has *no list* until the API server has sent the first one, and keeps the latest across restarts. Without a list it
-//! admits nobody, unless the cluster has no password or the node has been a member before, as after Weave Net.
+//! A node has *no list* until the API server has sent the first one, and keeps the latest across
+//! restarts. Without a list it admits nobody, unless the cluster has no password or the node has
+//! been a member before, as after Weave Net.
 //!
 //! # Invariants
 //! - Each neighbour is welcome according to the latest list.
@@ -22,7 +24,7 @@ use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
 use super::Node;
-use crate::{InvalidValue, Saved, Time};
+use crate::{InvalidValue, SavedNodeState, Time};
 
 /// Key of the state in the store.
 const KEY: &str = "kubernetes-nodes";
@@ -31,17 +33,18 @@ const MAX_DELETED: usize = 1024;
 
 /// State that outlives the daemon.
 #[derive(Serialize, Deserialize)]
-struct Persisted {
+struct PersistedNodeList {
     /// Peer name to which the key belongs.
     name: PeerName,
     key: SecretKey,
     list: Option<NodeList>,
-    /// Names of deleted peers, the latest first. Neighbours that have not heard of that still report them.
+    /// Names of deleted peers, the latest first. Neighbours that have not heard of that still
+    /// report them.
     deleted: VecDeque<PeerName>,
 }
 
 /// Other end of a connection.
-struct Neighbour {
+struct ConnectedNode {
     name: PeerName,
     address: IpAddr,
     /// Key that it has proved.
@@ -49,19 +52,20 @@ struct Neighbour {
 }
 
 /// Peers of a Kubernetes cluster, as one node knows them.
-pub(super) struct Nodes {
-    state: Persisted,
+pub(super) struct KubernetesNodes {
+    state: PersistedNodeList,
     /// Without a password no key can be proved, so only names are checked.
     has_password: bool,
     /// Whether all peers are admitted while there is no list.
     is_open_at_first: bool,
-    neighbours: BTreeMap<ConnId, Neighbour>,
+    neighbours: BTreeMap<ConnId, ConnectedNode>,
 }
 
-impl Nodes {
-    /// Restores the state. `spare` becomes the key of a new node, and of a clone that has taken another name.
+impl KubernetesNodes {
+    /// Restores the state. `spare` becomes the key of a new node, and of a clone that has taken
+    /// another name.
     pub(super) fn restore(
-        saved: &Saved,
+        saved: &SavedNodeState,
         name: PeerName,
         spare: SecretKey,
         has_password: bool,
@@ -69,7 +73,7 @@ impl Nodes {
         let mut state = saved
             .prefixed(KEY)?
             .remove("")
-            .unwrap_or_else(|| Persisted {
+            .unwrap_or_else(|| PersistedNodeList {
                 name,
                 key: spare.clone(),
                 list: None,
@@ -102,7 +106,7 @@ impl Nodes {
     }
 
     /// Returns the reason why a peer is not welcome.
-    fn objection(&self, peer: &Neighbour) -> Option<&'static str> {
+    fn objection(&self, peer: &ConnectedNode) -> Option<&'static str> {
         let Some(list) = &self.state.list else {
             return (!self.is_open_at_first)
                 .then_some("the API server has not listed the nodes yet");
@@ -118,7 +122,8 @@ impl Nodes {
         }
     }
 
-    /// Replaces the list. Returns the names that have lost a key, and the connections to close, each with the reason.
+    /// Replaces the list. Returns the names that have lost a key, and the connections to close,
+    /// each with the reason.
     fn set_list(&mut self, list: &NodeList) -> (BTreeSet<PeerName>, Vec<(ConnId, &'static str)>) {
         let earlier = self.state.list.replace(list.clone()).unwrap_or_default();
         let gone = earlier.identities.difference(&list.identities);
@@ -157,7 +162,7 @@ impl Node {
         if let Some(nodes) = &self.nodes {
             self.saving.update([nodes.update()]);
             let deleted = nodes.state.deleted.iter().copied().collect();
-            self.gossip.handle(time, mesh::Input::Exclude(deleted));
+            self.gossip.handle(time, mesh::MeshInput::Exclude(deleted));
         }
     }
 
@@ -173,7 +178,7 @@ impl Node {
 
         let name = done.features.name;
         let proof = done.features.extra.get(FEATURE);
-        let peer = Neighbour {
+        let peer = ConnectedNode {
             name,
             address: done.remote.ip(),
             key: proof.and_then(|proof| self.keyring.proved_key(done.conn, proof)),
@@ -192,7 +197,8 @@ impl Node {
         Ok(())
     }
 
-    /// Cuts off the peers that are not on a new list. Returns what this node has to publish; `None` outside Kubernetes.
+    /// Cuts off the peers that are not on a new list. Returns what this node has to publish; `None`
+    /// outside Kubernetes.
     pub(super) fn set_nodes(&mut self, time: Time, list: &NodeList) -> Option<NodeIdentity> {
         let nodes = self.nodes.as_mut()?;
         let own = NodeIdentity {

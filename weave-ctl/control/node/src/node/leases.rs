@@ -5,24 +5,24 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use weave_ipam::allocator::Allocator;
-use weave_membership::lease::{Lessee, Lessor, Message};
-use weave_membership::roster::{Credentials, PublicKey, Purpose};
+use weave_membership::lease::{LeaseMessage, Lessee, Lessor};
+use weave_membership::roster::{Credentials, PublicKey, SignaturePurpose};
 use weave_types::name::PeerName;
 
 use super::Node;
-use crate::{AddressUse, Output, RequestId, Time};
+use crate::{AddressUse, NodeOutput, RequestId, Time};
 
 /// State of the leases.
-pub(super) struct Leases {
+pub(super) struct HostLeases {
     pub(super) lessee: Lessee,
     lessor: Lessor,
-    /// Content of the last [`Output::AddressUse`].
+    /// Content of the last [`NodeOutput::AddressUse`].
     announced: Option<AddressUse>,
     /// Requests that wait until the lessor knows that this host leaves.
     leaving: Vec<RequestId>,
 }
 
-impl Leases {
+impl HostLeases {
     pub(super) fn new(run: u64) -> Self {
         Self {
             lessee: Lessee::new(run),
@@ -59,7 +59,8 @@ impl Node {
         }
     }
 
-    /// Handles the messages about leases, renews this host's, and tells the kernel which addresses it may use.
+    /// Handles the messages about leases, renews this host's, and tells the kernel which addresses
+    /// it may use.
     pub(super) fn serve_leases(&mut self, time: Time) {
         for (signer, message) in self.gossip.parts.trust.take_lease_messages() {
             if self.hold.is_none()
@@ -79,7 +80,8 @@ impl Node {
                 self.gossip.send_lease_message(time, lessor, request)
             });
             if self.leases.lessee.is_overdue(time.since_boot) {
-                // A host on the route may have failed, which its neighbours can take longer to notice than the lease lasts.
+                // A host on the route may have failed, which its neighbours can take longer to
+                // notice than the lease lasts.
                 self.paths
                     .require_connection(time.now, &self.gossip.mesh, lessor);
             }
@@ -102,11 +104,12 @@ impl Node {
         if self.leases.announced.as_ref() != Some(&allowed) {
             log_change(self.leases.announced.as_ref(), &allowed);
             self.leases.announced = Some(allowed.clone());
-            self.out.push(Output::AddressUse(allowed));
+            self.out.push(NodeOutput::AddressUse(allowed));
         }
     }
 
-    /// Publishes no name for an address that this host may not use, as its clients would reach a stranger.
+    /// Publishes no name for an address that this host may not use, as its clients would reach a
+    /// stranger.
     pub(super) fn withhold_names(&mut self, time: Time) {
         let addresses = self
             .allocator()
@@ -119,7 +122,8 @@ impl Node {
             .names(time, |names, out| names.channel().withhold(out, addresses));
     }
 
-    /// Returns the hash of the ranges that the ring assigns to a peer; `None` if address allocation is disabled.
+    /// Returns the hash of the ranges that the ring assigns to a peer; `None` if address allocation
+    /// is disabled.
     pub(super) fn space_fingerprint(&self, peer: PeerName) -> Option<u64> {
         self.allocator()
             .map(|allocator| allocator.fingerprint_of(peer))
@@ -130,8 +134,8 @@ impl Node {
         time: Time,
         ours: &Credentials,
         signer: PublicKey,
-        message: Message,
-    ) -> Option<Message> {
+        message: LeaseMessage,
+    ) -> Option<LeaseMessage> {
         let Some(lease) = ours.own()?.lease else {
             let host = ours.roster.member(signer)?;
             host.lease
@@ -146,7 +150,7 @@ impl Node {
 
         match message {
             _ if signer != lease.lessor => None,
-            Message::Grant {
+            LeaseMessage::Grant {
                 asked,
                 ticket,
                 space,
@@ -157,16 +161,17 @@ impl Node {
                 let lessee = &mut self.leases.lessee;
                 lessee.on_grant(time.since_boot, (asked, ticket), lease.absence(), agrees)
             }
-            Message::Left => {
+            LeaseMessage::Left => {
                 let waiting = self.leases.take_waiting();
                 self.answer_all(waiting, Ok(()));
                 None
             }
-            Message::Renew { .. } | Message::Leave { .. } => None,
+            LeaseMessage::Renew { .. } | LeaseMessage::Leave { .. } => None,
         }
     }
 
-    /// Gives up this host's lease, and answers once the lessor knows that, or at once if none can be told.
+    /// Gives up this host's lease, and answers once the lessor knows that, or at once if none can
+    /// be told.
     pub(super) fn leave(&mut self, id: RequestId) {
         self.leases.lessee.leave();
         if self
@@ -179,7 +184,8 @@ impl Node {
         }
     }
 
-    /// Removes the hosts whose leases from this admin have ended. The allocator then takes their addresses over.
+    /// Removes the hosts whose leases from this admin have ended. The allocator then takes their
+    /// addresses over.
     pub(super) fn expire_leases(&mut self, time: Time) {
         let trust = &mut self.gossip.parts.trust;
         if trust.shut_out().is_some() || trust.is_on_hold {
@@ -214,14 +220,14 @@ fn log_change(old: Option<&AddressUse>, new: &AddressUse) {
     }
 }
 
-impl crate::parts::Gossip {
+impl crate::parts::NodeGossip {
     /// Signs and sends a message about a lease. Returns whether a route leads to the peer.
-    fn send_lease_message(&mut self, time: Time, to: PeerName, message: Message) -> bool {
+    fn send_lease_message(&mut self, time: Time, to: PeerName, message: LeaseMessage) -> bool {
         self.mesh.peer(to).is_some()
             && self.trust(time, |trust, out| {
                 let line = trust
                     .credentials()
-                    .map(|ours| ours.key.sign(Purpose::Lease, &message));
+                    .map(|ours| ours.key.sign(SignaturePurpose::Lease, &message));
                 line.is_some_and(|line| out.unicast(to, line.into()).is_ok())
             })
     }

@@ -1,35 +1,37 @@
-//! Effects of the roster on the other parts: connections, next hops, network policy, addresses and the disk.
+//! Effects of the roster on the other parts: connections, next hops, network policy, addresses and
+//! the disk.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use weave_api_types::hosts::Refused;
+use weave_api_types::hosts::RefusedResource;
 use weave_ipam::IfReachable;
 use weave_membership::members::Members;
-use weave_membership::roster::{Applicant, Fingerprint, PublicKey, Refusal, Roster};
+use weave_membership::roster::{AdmissionRefusal, Applicant, Fingerprint, PublicKey, Roster};
 use weave_mesh::ConnId;
 use weave_mesh::core as mesh;
-use weave_mesh::message::Message;
-use weave_mesh::signing::Keys as _;
-use weave_names::authority::Authority;
+use weave_mesh::message::MeshMessage;
+use weave_mesh::signing::MemberKeys as _;
+use weave_names::authority::NameAuthority;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
 use super::Node;
-use crate::allowed::Sources;
-use crate::report::refused::Refusals;
-use crate::saving::{TargetChange, Then};
-use crate::{ConnectionCommand, Output, Reply, RequestError, RequestId, Save, Time};
+use crate::allowed::AllowedAddressSources;
+use crate::report::refused::RefusalCollector;
+use crate::saving::{AfterSaveAction, TargetChange};
+use crate::{ConnectionCommand, NodeOutput, Reply, RequestError, RequestId, Save, Time};
 
 /// ID of the requests that the node makes itself. They get no answer.
 pub(super) const INTERNAL: RequestId = RequestId::MAX;
-/// Number of ticks for which all members must have been reachable before the addresses of a revoked host are taken over.
+/// Number of ticks for which all members must have been reachable before the addresses of a revoked
+/// host are taken over.
 const SETTLED_TICKS: u8 = 2;
 
 /// Client that waits until the credentials are saved.
-pub(crate) enum Waiting {
+pub(crate) enum CredentialsWaiter {
     /// Request, with its answer.
     Request(RequestId, Reply),
     /// Connection of a host that has been admitted.
@@ -38,8 +40,9 @@ pub(crate) enum Waiting {
 
 /// Progress of the roster's effects.
 #[derive(Default)]
-pub(super) struct Effects {
-    /// Whether the roster that was saved has taken effect. The earlier daemon had applied it to the kernel.
+pub(super) struct RosterEffects {
+    /// Whether the roster that was saved has taken effect. The earlier daemon had applied it to the
+    /// kernel.
     has_restored: bool,
     /// Peer names that were evicted at the last change.
     evicted: BTreeSet<PeerName>,
@@ -47,15 +50,16 @@ pub(super) struct Effects {
     ephemeral: BTreeSet<PeerName>,
     /// Ephemeral members that have not been reachable since the last revocation.
     uninformed: BTreeSet<PeerName>,
-    waiting: Vec<Waiting>,
+    waiting: Vec<CredentialsWaiter>,
     /// Whether the last save has failed, and is repeated with the next tick.
     has_failed: bool,
     /// Number of ticks for which this host has been the one to take over addresses.
     settled: u8,
 }
 
-impl Effects {
-    /// Notes the ephemeral members of a changed roster. Returns the names of those that have expired.
+impl RosterEffects {
+    /// Notes the ephemeral members of a changed roster. Returns the names of those that have
+    /// expired.
     fn follow_ephemeral(&mut self, roster: &Roster) -> BTreeSet<PeerName> {
         let members = roster.hosts().values().filter(|host| host.is_member());
         let ephemeral = members
@@ -67,7 +71,8 @@ impl Effects {
 }
 
 impl Node {
-    /// Applies a change of the roster, and saves the credentials. Nothing but answers waits for the disk.
+    /// Applies a change of the roster, and saves the credentials. Nothing but answers waits for the
+    /// disk.
     pub(super) fn follow_roster(&mut self, time: Time) {
         if self.gossip.parts.trust.is_changed()
             && let Some(members) = self
@@ -80,7 +85,7 @@ impl Node {
                 self.gossip.mesh.bind_name();
                 self.update_claim();
                 self.gossip
-                    .handle(time, mesh::Input::Keys(Arc::<Members>::clone(&members)));
+                    .handle(time, mesh::MeshInput::Keys(Arc::<Members>::clone(&members)));
             }
 
             self.publish_handshake_config();
@@ -111,7 +116,7 @@ impl Node {
             }
 
             if is_incomplete {
-                self.gossip.handle(time, mesh::Input::Reconcile);
+                self.gossip.handle(time, mesh::MeshInput::Reconcile);
             }
         }
 
@@ -130,13 +135,15 @@ impl Node {
         {
             trust.is_unsaved = false;
             let waiting = std::mem::take(&mut self.effects.waiting);
-            self.saving
-                .start(Save::Credentials(credentials), Then::Credentials(waiting));
+            self.saving.start(
+                Save::Credentials(credentials),
+                AfterSaveAction::Credentials(waiting),
+            );
         }
     }
 
     fn derive_allowed(&self, members: &Members) -> Arc<AllowedAddresses> {
-        let sources = Sources {
+        let sources = AllowedAddressSources {
             members,
             allocator: self.allocator(),
             networks: &self.networks(),
@@ -145,12 +152,13 @@ impl Node {
         Arc::new(sources.derive())
     }
 
-    /// Returns what each host may do, or before the lock what it may do afterwards; `None` without host keys.
-    pub(super) fn authority(&self) -> Option<Authority> {
+    /// Returns what each host may do, or before the lock what it may do afterwards; `None` without
+    /// host keys.
+    pub(super) fn authority(&self) -> Option<NameAuthority> {
         let members = Arc::clone(self.gossip.parts.trust.members()?);
         let in_force = self.allowed.clone().flatten();
         let allowed = in_force.unwrap_or_else(|| self.derive_allowed(&members));
-        Some(Authority { members, allowed })
+        Some(NameAuthority { members, allowed })
     }
 
     /// Checks that the lock would cut off no address and no name.
@@ -162,14 +170,14 @@ impl Node {
             return Ok(());
         };
 
-        let refused = Refusals::of_all_hosts(&self.gossip.parts, &authority);
+        let refused = RefusalCollector::of_all_hosts(&self.gossip.parts, &authority);
         if refused.is_empty() {
             return Ok(());
         }
 
         let listed: String = refused
             .into_iter()
-            .map(|Refused { what, command, .. }| {
+            .map(|RefusedResource { what, command, .. }| {
                 format!(
                     "\n  {what}: {}",
                     command.unwrap_or_else(|| "add it on an admin instead".to_owned())
@@ -208,7 +216,7 @@ impl Node {
         {
             names
                 .channel()
-                .set_authority(Authority { members, allowed });
+                .set_authority(NameAuthority { members, allowed });
         }
 
         if self.allowed.as_ref() != Some(&allowed) {
@@ -216,7 +224,7 @@ impl Node {
                 self.gossip.parts.policy.set_allowed(Arc::clone(allowed));
             }
             self.allowed = Some(allowed.clone());
-            self.out.push(Output::AllowedAddresses(allowed));
+            self.out.push(NodeOutput::AllowedAddresses(allowed));
         }
     }
 
@@ -260,12 +268,13 @@ impl Node {
 
         if evicted != self.effects.evicted || !expired.is_empty() {
             self.gossip
-                .handle(time, mesh::Input::ForgetAddresses(&evicted | &expired));
+                .handle(time, mesh::MeshInput::ForgetAddresses(&evicted | &expired));
         }
         self.effects.evicted = evicted;
     }
 
-    /// Ends the sessions of a former member, and removes its next hops, IPsec states and names. Returns its known addresses.
+    /// Ends the sessions of a former member, and removes its next hops, IPsec states and names.
+    /// Returns its known addresses.
     pub(super) fn cut_off(&mut self, time: Time, name: PeerName) -> Vec<SocketAddr> {
         let remembered = self.gossip.mesh.remembered(name);
         let known = remembered
@@ -277,11 +286,12 @@ impl Node {
         known
     }
 
-    /// Proves this host's key on a connection that was made with the password, unless that has been done.
+    /// Proves this host's key on a connection that was made with the password, unless that has been
+    /// done.
     pub(super) fn prove_key(&mut self, time: Time, conn: ConnId) {
         let ours = self.gossip.parts.trust.credentials();
         if let Some(proof) = ours.and_then(|ours| self.keyring.take_key_proof(conn, &ours.key)) {
-            self.gossip.send(time, conn, Message::Key(proof));
+            self.gossip.send(time, conn, MeshMessage::Key(proof));
         }
     }
 
@@ -294,20 +304,25 @@ impl Node {
         let owners = self.allocator().map(|allocator| allocator.ring().owners());
         let trust = &mut self.gossip.parts.trust;
         match trust.redeem(time.unix_s(), key, token, host, &owners.unwrap_or_default()) {
-            Ok(()) => self.effects.waiting.push(Waiting::Applicant(conn)),
+            Ok(()) => self
+                .effects
+                .waiting
+                .push(CredentialsWaiter::Applicant(conn)),
             Err(why) => self.connection(ConnectionCommand::Joined(conn, Err(why))),
         }
     }
 
     /// Answers a request once the credentials are saved.
     pub(super) fn answer_when_saved(&mut self, id: RequestId, reply: Reply) {
-        self.effects.waiting.push(Waiting::Request(id, reply));
+        self.effects
+            .waiting
+            .push(CredentialsWaiter::Request(id, reply));
     }
 
     pub(super) fn on_credentials_saved(
         &mut self,
         time: Time,
-        waiting: Vec<Waiting>,
+        waiting: Vec<CredentialsWaiter>,
         failure: Option<String>,
     ) {
         if !self.effects.has_failed
@@ -326,15 +341,15 @@ impl Node {
 
         for client in waiting {
             self.out.push(match (client, &failure) {
-                (Waiting::Request(id, reply), None) => Output::Answer(id, Ok(reply)),
-                (Waiting::Request(id, _), Some(why)) => {
+                (CredentialsWaiter::Request(id, reply), None) => NodeOutput::Answer(id, Ok(reply)),
+                (CredentialsWaiter::Request(id, _), Some(why)) => {
                     let why = format!("the change is in force, but this host cannot save it and may forget it in a restart: {why}");
-                    Output::Answer(id, Err(RequestError::Internal(why)))
+                    NodeOutput::Answer(id, Err(RequestError::Internal(why)))
                 }
-                (Waiting::Applicant(conn), _) => {
+                (CredentialsWaiter::Applicant(conn), _) => {
                     let ours = if failure.is_none() { self.gossip.parts.trust.credentials() } else { None };
-                    let roster = ours.map(|ours| ours.roster.clone().into()).ok_or(Refusal::NotSaved);
-                    Output::Connection(ConnectionCommand::Joined(conn, roster))
+                    let roster = ours.map(|ours| ours.roster.clone().into()).ok_or(AdmissionRefusal::NotSaved);
+                    NodeOutput::Connection(ConnectionCommand::Joined(conn, roster))
                 }
             });
         }
@@ -344,7 +359,7 @@ impl Node {
         self.gossip.parts.trust.is_unsaved |= self.effects.has_failed;
         self.gossip.trust(time, |trust, out| trust.enrol(out));
 
-        let Effects {
+        let RosterEffects {
             uninformed,
             ephemeral,
             ..
@@ -370,9 +385,10 @@ impl Node {
         }
     }
 
-    /// Returns whether this host takes over the addresses of revoked hosts. The admin with the lowest name does, but only
-    /// while all other hosts are reachable: one that is not may still get addresses from a revoked host. Some ephemeral host
-    /// may be absent at any time, so each of these need only have been reachable once.
+    /// Returns whether this host takes over the addresses of revoked hosts. The admin with the
+    /// lowest name does, but only while all other hosts are reachable: one that is not may still
+    /// get addresses from a revoked host. Some ephemeral host may be absent at any time, so each of
+    /// these need only have been reachable once.
     fn is_heir(&self, owners: &BTreeSet<PeerName>) -> bool {
         let roster = self.gossip.parts.trust.locked();
         let members = roster.map(|roster| roster.names()).unwrap_or_default();

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use weave_networks::{CHANNEL, Config, Registry, Request};
+use weave_networks::{CHANNEL, Config, NetworkRegistry, NetworkRequest};
 use weave_types::network::Networks;
 
 use super::Node;
-use crate::{InvalidValue, Output, Reply, RequestError, RequestId, Saved, Time};
+use crate::{InvalidValue, NodeOutput, Reply, RequestError, RequestId, SavedNodeState, Time};
 
 /// Beginning of the keys of saved records. The peer name follows.
 const PREFIX: &str = "network-record/";
@@ -15,8 +15,8 @@ const PREFIX: &str = "network-record/";
 pub(super) fn restore(
     time: Time,
     config: &super::Config,
-    saved: &Saved,
-) -> Result<Option<Registry>, InvalidValue> {
+    saved: &SavedNodeState,
+) -> Result<Option<NetworkRegistry>, InvalidValue> {
     let Some(addresses) = &config.addresses else {
         return Ok(None);
     };
@@ -29,7 +29,7 @@ pub(super) fn restore(
         ipv6: config.ipv6,
     };
     let records: Vec<_> = saved.prefixed::<String>(PREFIX)?.into_values().collect();
-    Ok(Some(Registry::new(time.now, settings, &records)))
+    Ok(Some(NetworkRegistry::new(time.now, settings, &records)))
 }
 
 impl Node {
@@ -43,14 +43,14 @@ impl Node {
         &mut self,
         time: Time,
         id: RequestId,
-        request: Request,
+        request: NetworkRequest,
     ) -> Result<(), RequestError> {
         self.saving.check()?;
         match (&mut self.gossip.parts.networks, request) {
             (Some(registry), request) => registry
                 .request(time.now, id, request)
                 .map_err(RequestError::bad),
-            (None, Request::Release(_)) => {
+            (None, NetworkRequest::Release(_)) => {
                 self.answer_all([id], Ok(()));
                 Ok(())
             }
@@ -60,9 +60,10 @@ impl Node {
         }
     }
 
-    /// Returns when [`Self::poll_networks`] is due. Until the start is complete, the attached containers are unknown.
+    /// Returns when [`Self::poll_networks`] is due. Until the start is complete, the attached
+    /// containers are unknown.
     pub(super) fn networks_deadline(&self) -> Option<weave_types::Now> {
-        if !matches!(self.stage, super::Stage::Running) {
+        if !matches!(self.stage, super::NodeStage::Running) {
             return None;
         }
         self.gossip.parts.networks.as_ref()?.next_deadline()
@@ -98,8 +99,9 @@ impl Node {
         self.output_networks();
     }
 
-    /// Returns whether networks need an up-to-date ring. With host keys it is created as soon as there are two hosts, as
-    /// either may be alone when it gets its first container. Other clusters wait until all their hosts are there.
+    /// Returns whether networks need an up-to-date ring. With host keys it is created as soon as
+    /// there are two hosts, as either may be alone when it gets its first container. Other clusters
+    /// wait until all their hosts are there.
     fn wants_ring(&self) -> bool {
         let Some((registry, allocator)) = self.gossip.parts.networks.as_ref().zip(self.allocator())
         else {
@@ -112,7 +114,8 @@ impl Node {
             && (has_joined || allocator.has_ring() || registry.has_requests())
     }
 
-    /// Outputs the changes of the registry. The table goes before the answers, so that their clients find it changed.
+    /// Outputs the changes of the registry. The table goes before the answers, so that their
+    /// clients find it changed.
     pub(super) fn output_networks(&mut self) {
         let parts = &mut self.gossip.parts;
         let Some((registry, addresses)) = parts.networks.as_mut().zip(parts.addresses.as_mut())
@@ -126,7 +129,7 @@ impl Node {
         if let Some(table) = registry.take_table() {
             self.is_allowed_stale = true;
             parts.policy.set_networks(&table);
-            self.out.push(Output::Networks(table));
+            self.out.push(NodeOutput::Networks(table));
         }
 
         for (peer, record) in registry.take_unsaved() {
@@ -137,7 +140,7 @@ impl Node {
         for (id, answer) in registry.take_answers() {
             let reply = answer.map(|network| network.map_or(Reply::Done(()), Reply::Network));
             self.out
-                .push(Output::Answer(id, reply.map_err(RequestError::bad)));
+                .push(NodeOutput::Answer(id, reply.map_err(RequestError::bad)));
         }
     }
 }

@@ -1,16 +1,17 @@
 //! Passes the outputs of the mesh and of the paths to the other parts.
 
 use weave_mesh::core::{self as mesh};
-use weave_mesh::message::Message;
+use weave_mesh::message::MeshMessage;
 use weave_mesh::pruning::NOT_NEEDED;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, SleeveCommand};
 
-use super::{Node, Stage};
-use crate::node::indirect::Occasion;
-use crate::{ConnectionCommand, Output, Time};
+use super::{Node, NodeStage};
+use crate::node::indirect::NoticeTrigger;
+use crate::{ConnectionCommand, NodeOutput, Time};
 
 impl Node {
-    /// Handles all outputs of the mesh and of the paths, including those that result from handling others.
+    /// Handles all outputs of the mesh and of the paths, including those that result from handling
+    /// others.
     pub(super) fn settle(&mut self, time: Time) {
         loop {
             for output in self.paths.take_outputs() {
@@ -25,7 +26,7 @@ impl Node {
 
     fn on_path_output(&mut self, time: Time, output: PathOutput) {
         match output {
-            PathOutput::Command(command) => self.out.push(Output::Path(command)),
+            PathOutput::Command(command) => self.out.push(NodeOutput::Path(command)),
             PathOutput::Control {
                 conn,
                 index,
@@ -33,27 +34,28 @@ impl Node {
                 data,
             } => self
                 .gossip
-                .send(time, conn, Message::OverlayControl { index, tag, data }),
+                .send(time, conn, MeshMessage::OverlayControl { index, tag, data }),
             PathOutput::Unicast(to, message) => self.send_to_indirect(time, to, message),
             PathOutput::Established(conn) => {
                 self.links.mark_proven(conn);
                 self.connection(ConnectionCommand::Proven(conn));
-                self.gossip.handle(time, mesh::Input::Established { conn });
+                self.gossip
+                    .handle(time, mesh::MeshInput::Established { conn });
                 self.update_claim();
             }
             PathOutput::Close(conn, reason) => self.close(time, conn, reason),
             PathOutput::DirectAddress(peer, address) => {
                 if self.config.paths.is_encrypted {
                     self.gossip
-                        .handle(time, mesh::Input::DirectAddress { peer, address });
+                        .handle(time, mesh::MeshInput::DirectAddress { peer, address });
                 }
             }
         }
     }
 
-    fn on_mesh_output(&mut self, time: Time, output: mesh::Output) {
+    fn on_mesh_output(&mut self, time: Time, output: mesh::MeshOutput) {
         match output {
-            mesh::Output::Dial { target } => {
+            mesh::MeshOutput::Dial { target } => {
                 let names = self
                     .gossip
                     .mesh
@@ -67,14 +69,14 @@ impl Node {
                     effort,
                 });
             }
-            mesh::Output::Resolve { name } => self.connection(ConnectionCommand::Resolve(name)),
-            mesh::Output::DialUdp { target } => {
+            mesh::MeshOutput::Resolve { name } => self.connection(ConnectionCommand::Resolve(name)),
+            mesh::MeshOutput::DialUdp { target } => {
                 self.connection(ConnectionCommand::DialUdp { target })
             }
-            mesh::Output::OpenUdp { target } => {
+            mesh::MeshOutput::OpenUdp { target } => {
                 self.connection(ConnectionCommand::OpenUdp { target })
             }
-            mesh::Output::Added {
+            mesh::MeshOutput::Added {
                 conn,
                 conn_uid,
                 features,
@@ -100,22 +102,24 @@ impl Node {
                 self.prove_password(time, conn);
                 self.prove_key(time, conn);
             }
-            mesh::Output::SendAndClose { conn, body } => {
+            mesh::MeshOutput::SendAndClose { conn, body } => {
                 self.connection(ConnectionCommand::SendAndClose(conn, body))
             }
-            mesh::Output::Close { conn, reason } if reason == NOT_NEEDED => self.disconnect(conn),
-            mesh::Output::Close { conn, reason } => {
+            mesh::MeshOutput::Close { conn, reason } if reason == NOT_NEEDED => {
+                self.disconnect(conn)
+            }
+            mesh::MeshOutput::Close { conn, reason } => {
                 tracing::info!(error = %reason, "connection closed");
                 self.disconnect(conn);
             }
-            mesh::Output::Removed { conn, remote } => {
+            mesh::MeshOutput::Removed { conn, remote } => {
                 tracing::info!(%remote, "connection ended");
                 self.disconnect(conn);
                 self.paths.remove(conn);
                 self.publish_handshake_config();
             }
-            mesh::Output::Ready { conn } => self.links.mark_ready(conn),
-            mesh::Output::OverlayControlReceived {
+            mesh::MeshOutput::Ready { conn } => self.links.mark_ready(conn),
+            mesh::MeshOutput::OverlayControlReceived {
                 conn,
                 index,
                 tag,
@@ -123,7 +127,7 @@ impl Node {
             } => self
                 .paths
                 .on_control(time.now, &self.gossip.mesh, conn, (index, tag), &data),
-            mesh::Output::RoutesChanged => {
+            mesh::MeshOutput::RoutesChanged => {
                 self.paths.topology_changed();
                 self.gossip.parts.policy.topology_changed();
                 if let Some(networks) = &mut self.gossip.parts.networks {
@@ -141,31 +145,30 @@ impl Node {
                     .names(time, |names, out| names.set_reachable(out, reachable));
 
                 self.announce_known_peers();
-                self.give_notice(time, Occasion::Event);
+                self.give_notice(time, NoticeTrigger::Event);
             }
-            mesh::Output::WantedChanged => self.paths.topology_changed(),
-            mesh::Output::ShortIdsChanged => {
+            mesh::MeshOutput::WantedChanged => self.paths.topology_changed(),
+            mesh::MeshOutput::ShortIdsChanged => {
                 self.paths.topology_changed();
                 self.gossip.parts.multicast.topology_changed();
             }
-            mesh::Output::OwnShortIdChanged(id) => {
+            mesh::MeshOutput::OwnShortIdChanged(id) => {
                 tracing::info!(short_id = id.get(), "this host has a new short ID");
-                self.out
-                    .push(Output::Path(PathCommand::Kernel(KernelCommand::ShortId(
-                        id,
-                    ))));
+                self.out.push(NodeOutput::Path(PathCommand::Kernel(
+                    KernelCommand::ShortId(id),
+                )));
                 self.paths.topology_changed();
 
                 self.identity.short_id = Some(id.get());
-                if matches!(self.stage, Stage::Starting { .. } | Stage::Running) {
+                if matches!(self.stage, NodeStage::Starting { .. } | NodeStage::Running) {
                     self.saving.update([self.identity.update()]);
                 }
                 self.publish_handshake_config();
             }
-            mesh::Output::NameTaken(why) => self.take_new_name(time, &why),
-            mesh::Output::PeerRemoved(peer) => self.out.push(Output::Path(PathCommand::Sleeve(
-                SleeveCommand::ForgetPeer(peer),
-            ))),
+            mesh::MeshOutput::NameTaken(why) => self.take_new_name(time, &why),
+            mesh::MeshOutput::PeerRemoved(peer) => self.out.push(NodeOutput::Path(
+                PathCommand::Sleeve(SleeveCommand::ForgetPeer(peer)),
+            )),
         }
     }
 }

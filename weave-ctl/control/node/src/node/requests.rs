@@ -1,7 +1,7 @@
 //! Requests: which part executes each, and what its answer waits for.
 //!
-//! `Node::execute` dispatches each request and returns when it may be answered: at once, after the changes that it depends on are
-//! saved, or whenever the part that has taken it over answers.
+//! `Node::execute` dispatches each request and returns when it may be answered: at once, after the
+//! changes that it depends on are saved, or whenever the part that has taken it over answers.
 
 use std::net::Ipv4Addr;
 
@@ -13,20 +13,20 @@ use weave_ipam::{IfReachable, OwnerKind};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::crypto::Password;
 use weave_names::entry::NameScope;
-use weave_names::names::Filter;
+use weave_names::names::NameFilter;
 use weave_networks::{check_allocation, check_claim};
 use weave_types::address::{Address, Cidr};
 use weave_types::connection::ConnectionError;
 
-use super::{Node, Stage};
-use crate::addresses::{Addresses, Timing};
+use super::{Node, NodeStage};
+use crate::addresses::{AnswerTiming, HostAllocator};
 use crate::passwords::REVOKED;
-use crate::report::Sources;
-use crate::saving::{TargetChange, Then};
-use crate::{Output, Reply, Request, RequestError, RequestId, Save, Time};
+use crate::report::ReportSources;
+use crate::saving::{AfterSaveAction, TargetChange};
+use crate::{NodeOutput, NodeRequest, Reply, RequestError, RequestId, Save, Time};
 
 /// Time at which a request is answered.
-enum When {
+enum ReplyTiming {
     Now(Reply),
     /// After the allocator's changes so far are saved.
     AddressesSaved(Result<Reply, RequestError>),
@@ -37,31 +37,31 @@ enum When {
 }
 
 impl Node {
-    pub(super) fn on_request(&mut self, time: Time, id: RequestId, request: Request) {
+    pub(super) fn on_request(&mut self, time: Time, id: RequestId, request: NodeRequest) {
         self.check_lease(time);
         let when = match &mut self.stage {
-            Stage::Starting { delayed, .. }
+            NodeStage::Starting { delayed, .. }
                 if request.waits_for_start() && delayed.len() < MAX_PENDING =>
             {
                 return delayed.push((id, request));
             }
-            Stage::Starting { .. } | Stage::Renamed if request.waits_for_start() => {
+            NodeStage::Starting { .. } | NodeStage::Renamed if request.waits_for_start() => {
                 Err(RequestError::Stopping)
             }
             _ => self.execute(time, id, request),
         };
 
         match when {
-            Ok(When::Now(reply)) => self.out.push(Output::Answer(id, Ok(reply))),
-            Ok(When::AddressesSaved(result)) => self.held.answers.push((id, result)),
-            Ok(When::Updated) => self.saving.answer_when_updated(id),
-            Ok(When::Later) => {}
-            Err(error) => self.out.push(Output::Answer(id, Err(error))),
+            Ok(ReplyTiming::Now(reply)) => self.out.push(NodeOutput::Answer(id, Ok(reply))),
+            Ok(ReplyTiming::AddressesSaved(result)) => self.held.answers.push((id, result)),
+            Ok(ReplyTiming::Updated) => self.saving.answer_when_updated(id),
+            Ok(ReplyTiming::Later) => {}
+            Err(error) => self.out.push(NodeOutput::Answer(id, Err(error))),
         }
     }
 
     pub(super) fn cancel(&mut self, id: RequestId) {
-        if let Stage::Starting { delayed, .. } = &mut self.stage {
+        if let NodeStage::Starting { delayed, .. } = &mut self.stage {
             delayed.retain(|(other, _)| *other != id);
         }
         if let Some(addresses) = &mut self.gossip.parts.addresses {
@@ -77,12 +77,12 @@ impl Node {
         &mut self,
         time: Time,
         id: RequestId,
-        request: Request,
-    ) -> Result<When, RequestError> {
+        request: NodeRequest,
+    ) -> Result<ReplyTiming, RequestError> {
         self.check_hold(&request)?;
 
         match request {
-            Request::Allocate {
+            NodeRequest::Allocate {
                 owner,
                 subnet,
                 mut preference,
@@ -100,9 +100,9 @@ impl Node {
                 }
 
                 let timing = if early {
-                    Timing::BeforeSave
+                    AnswerTiming::BeforeSave
                 } else {
-                    Timing::AfterSave
+                    AnswerTiming::AfterSave
                 };
                 let kind = if is_container {
                     OwnerKind::Container
@@ -118,103 +118,111 @@ impl Node {
                     allocator.allocate_preferring(out, id, &owner, (subnet, preference), kind);
                 })
             }
-            Request::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
+            NodeRequest::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
                 let is_owned = allocator.has_address(&owner, cidr.addr);
                 is_owned.then_some(()).ok_or(IpamError::NotSaved)
             }),
-            Request::Claim {
+            NodeRequest::Claim {
                 owner,
                 cidr,
                 options,
             } => {
                 check_claim(&self.networks(), cidr).map_err(RequestError::bad)?;
-                self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
+                self.ask_allocator(time, id, AnswerTiming::AfterSave, |allocator, out| {
                     allocator.claim(out, id, &owner, cidr, options)
                 })
             }
-            Request::Lookup { owner, subnet } => self.use_allocator(time, |allocator, _| {
+            NodeRequest::Lookup { owner, subnet } => self.use_allocator(time, |allocator, _| {
                 let lost = allocator.lookup_lost(&owner, subnet);
                 Ok([allocator.lookup(&owner, subnet), lost].concat())
             }),
-            Request::AddressesOf(owner) => Ok(When::Now(self.addresses_of(&owner).into())),
-            Request::ReleaseOwned { owner, addr } => {
+            NodeRequest::AddressesOf(owner) => {
+                Ok(ReplyTiming::Now(self.addresses_of(&owner).into()))
+            }
+            NodeRequest::ReleaseOwned { owner, addr } => {
                 let owned = self.addresses_of(&owner).into_iter().map(|cidr| cidr.addr);
                 for addr in owned.filter(|owned| addr.is_none_or(|only| only == *owned)) {
                     let when = self.release_addresses(time, &owner, Some(addr))?;
-                    if matches!(when, When::AddressesSaved(Err(_))) {
+                    if matches!(when, ReplyTiming::AddressesSaved(Err(_))) {
                         return Ok(when);
                     }
                 }
-                Ok(When::AddressesSaved(Ok(().into())))
+                Ok(ReplyTiming::AddressesSaved(Ok(().into())))
             }
-            Request::Owners => self.use_allocator(time, |allocator, _| Ok(allocator.owned())),
-            Request::Release { owner, addr } => self.release_addresses(time, &owner, addr),
-            Request::TakeFree(cidr) => {
+            NodeRequest::Owners => self.use_allocator(time, |allocator, _| Ok(allocator.owned())),
+            NodeRequest::Release { owner, addr } => self.release_addresses(time, &owner, addr),
+            NodeRequest::TakeFree(cidr) => {
                 self.use_allocator(time, |allocator, _| allocator.take_free(cidr))
             }
-            Request::Spare(addr, span) => {
+            NodeRequest::Spare(addr, span) => {
                 self.with_addresses(time, |addresses, _| {
                     addresses.allocator_mut().spare(time.now, addr, span)
                 })?;
-                Ok(When::Now(().into()))
+                Ok(ReplyTiming::Now(().into()))
             }
-            Request::Prime => self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
-                allocator.prime(out, id)
-            }),
-            Request::Adopt(peer) => {
-                self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
+            NodeRequest::Prime => {
+                self.ask_allocator(time, id, AnswerTiming::AfterSave, |allocator, out| {
+                    allocator.prime(out, id)
+                })
+            }
+            NodeRequest::Adopt(peer) => {
+                self.ask_allocator(time, id, AnswerTiming::AfterSave, |allocator, out| {
                     allocator.adopt(out, id, peer.as_deref())
                 })
             }
-            Request::Network(request) => self.ask_networks(time, id, request).map(|()| When::Later),
-            Request::ConfirmRestore { force } => {
-                self.confirm_restore(time, force).map(|()| When::Updated)
-            }
-            Request::Depart => self.depart(time),
-            Request::Leave => {
+            NodeRequest::Network(request) => self
+                .ask_networks(time, id, request)
+                .map(|()| ReplyTiming::Later),
+            NodeRequest::ConfirmRestore { force } => self
+                .confirm_restore(time, force)
+                .map(|()| ReplyTiming::Updated),
+            NodeRequest::Depart => self.depart(time),
+            NodeRequest::Leave => {
                 self.leave(id);
-                Ok(When::Later)
+                Ok(ReplyTiming::Later)
             }
-            Request::RemovePeer { peer, force } => self.remove_peer(time, id, &peer, force),
-            Request::Connect(targets) => Ok(self.queue_targets(id, TargetChange::Connect(targets))),
-            Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
-            Request::SetNodes(list) => {
+            NodeRequest::RemovePeer { peer, force } => self.remove_peer(time, id, &peer, force),
+            NodeRequest::Connect(targets) => {
+                Ok(self.queue_targets(id, TargetChange::Connect(targets)))
+            }
+            NodeRequest::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
+            NodeRequest::SetNodes(list) => {
                 let own = self.set_nodes(time, &list);
                 let own =
                     own.ok_or_else(|| RequestError::bad("this host is not a Kubernetes node"))?;
-                Ok(When::Now(own.into()))
+                Ok(ReplyTiming::Now(own.into()))
             }
-            Request::Trust(request) => {
+            NodeRequest::Trust(request) => {
                 if matches!(request, crate::TrustRequest::Lock { force: false }) {
                     self.check_grants_for_lock().map_err(RequestError::bad)?;
                 }
                 let (trust, around) = self.gossip.trust_with_surroundings(time);
                 let reply = trust.execute(&around, request).map_err(RequestError::bad)?;
                 self.answer_when_saved(id, reply);
-                Ok(When::Later)
+                Ok(ReplyTiming::Later)
             }
-            Request::Confirmations(key) => {
+            NodeRequest::Confirmations(key) => {
                 let unconfirmed = self
                     .gossip
                     .trust(time, |trust, out| trust.ask_for_confirmations(out, key));
-                Ok(When::Now(unconfirmed.into()))
+                Ok(ReplyTiming::Now(unconfirmed.into()))
             }
-            Request::ChangePassword(_) | Request::FinishPassword { .. }
+            NodeRequest::ChangePassword(_) | NodeRequest::FinishPassword { .. }
                 if self.gossip.parts.trust.locked().is_some() =>
             {
                 Err(RequestError::bad(
                     "this cluster uses host keys, and no password: 'weave revoke' excludes a host",
                 ))
             }
-            Request::ChangePassword(new) => self.change_password(time, id, new),
-            Request::FinishPassword { force } => {
+            NodeRequest::ChangePassword(new) => self.change_password(time, id, new),
+            NodeRequest::FinishPassword { force } => {
                 let (finished, revoked) = self.keyring.finish(force)?;
                 for conn in revoked {
                     self.close(time, conn, ConnectionError::other(REVOKED));
                 }
                 Ok(self.save_passwords(id, finished.into()))
             }
-            Request::AddName {
+            NodeRequest::AddName {
                 owner,
                 scope,
                 addr,
@@ -238,15 +246,15 @@ impl Node {
                     let tags = names.tags(&name, network, container.as_ref());
                     names.add(out, (&owner, &scope, tags), (addr, &name), unless_removed)
                 });
-                added.transpose().map(|_| When::Updated)
+                added.transpose().map(|_| ReplyTiming::Updated)
             }
-            Request::RemoveNames(filter) => {
+            NodeRequest::RemoveNames(filter) => {
                 self.saving.check()?;
                 self.gossip
                     .names(time, |names, out| names.remove(out, &filter));
-                Ok(When::Updated)
+                Ok(ReplyTiming::Updated)
             }
-            Request::Names => {
+            NodeRequest::Names => {
                 let all = self
                     .gossip
                     .parts
@@ -254,29 +262,29 @@ impl Node {
                     .iter()
                     .flat_map(|table| table.names().names())
                     .map(|(id, state)| (id.clone(), state));
-                Ok(When::Now(Reply::Names(all.collect())))
+                Ok(ReplyTiming::Now(Reply::Names(all.collect())))
             }
-            Request::Policy(request) => {
+            NodeRequest::Policy(request) => {
                 let (policy, context) = self.gossip.policy(time);
                 let reply = policy.request(&context, id, request)?;
-                Ok(reply.map_or(When::Later, When::Now))
+                Ok(reply.map_or(ReplyTiming::Later, ReplyTiming::Now))
             }
-            Request::Save { key, value } => {
+            NodeRequest::Save { key, value } => {
                 self.saving.update([(key, value)]);
-                Ok(When::Updated)
+                Ok(ReplyTiming::Updated)
             }
-            Request::Flush => {
+            NodeRequest::Flush => {
                 self.saving
                     .update(self.gossip.parts.policy.take_unsaved(time));
-                Ok(When::Updated)
+                Ok(ReplyTiming::Updated)
             }
-            Request::RetryDisk => {
+            NodeRequest::RetryDisk => {
                 self.saving.retry(Some(id));
-                Ok(When::Later)
+                Ok(ReplyTiming::Later)
             }
-            Request::Started => Ok(When::Now(().into())),
-            Request::Report(detail) => {
-                let sources = Sources {
+            NodeRequest::Started => Ok(ReplyTiming::Now(().into())),
+            NodeRequest::Report(detail) => {
+                let sources = ReportSources {
                     lease_left: self.lease_left(time),
                     restore: self.restore_progress(),
                     time,
@@ -288,7 +296,7 @@ impl Node {
                     unsaved: self.saving.failure(),
                 };
                 let report = sources.report(&mut self.gossip, detail);
-                Ok(When::Now(Box::new(report).into()))
+                Ok(ReplyTiming::Now(Box::new(report).into()))
             }
         }
     }
@@ -301,7 +309,7 @@ impl Node {
     fn with_addresses<T>(
         &mut self,
         time: Time,
-        act: impl FnOnce(&mut Addresses, &mut dyn ChannelContext) -> T,
+        act: impl FnOnce(&mut HostAllocator, &mut dyn ChannelContext) -> T,
     ) -> Result<T, RequestError> {
         self.gossip
             .addresses(time, act)
@@ -313,22 +321,23 @@ impl Node {
         &mut self,
         time: Time,
         id: RequestId,
-        timing: Timing,
+        timing: AnswerTiming,
         ask: impl FnOnce(&mut Allocator, &mut dyn ChannelContext),
-    ) -> Result<When, RequestError> {
+    ) -> Result<ReplyTiming, RequestError> {
         self.with_addresses(time, |addresses, out| ask(addresses.ask(id, timing), out))?;
-        Ok(When::Later)
+        Ok(ReplyTiming::Later)
     }
 
-    /// Executes a request whose result is known at once, but may rest on changes that are not saved yet.
+    /// Executes a request whose result is known at once, but may rest on changes that are not saved
+    /// yet.
     fn use_allocator<T: Into<Reply>>(
         &mut self,
         time: Time,
         act: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> Result<T, IpamError>,
-    ) -> Result<When, RequestError> {
+    ) -> Result<ReplyTiming, RequestError> {
         let result =
             self.with_addresses(time, |addresses, out| act(addresses.allocator_mut(), out))?;
-        Ok(When::AddressesSaved(
+        Ok(ReplyTiming::AddressesSaved(
             result.map(Into::into).map_err(Into::into),
         ))
     }
@@ -339,7 +348,7 @@ impl Node {
         time: Time,
         owner: &str,
         addr: Option<Address>,
-    ) -> Result<When, RequestError> {
+    ) -> Result<ReplyTiming, RequestError> {
         let mut released = Vec::new();
         let when = self.use_allocator(time, |allocator, _| {
             let owned = allocator.addresses_of(owner).to_vec();
@@ -355,7 +364,7 @@ impl Node {
         });
 
         for addr in released {
-            let filter = Filter {
+            let filter = NameFilter {
                 container: Some(owner.to_owned()),
                 addr: Some(Ipv4Addr::from(addr).into()),
                 name: None,
@@ -366,7 +375,7 @@ impl Node {
         when
     }
 
-    fn depart(&mut self, time: Time) -> Result<When, RequestError> {
+    fn depart(&mut self, time: Time) -> Result<ReplyTiming, RequestError> {
         // A broadcast waits while the routes change, and the daemon may have stopped by then.
         let peer = self.identity.name;
         let peers = self.mesh().membership(time.now).peers;
@@ -376,7 +385,7 @@ impl Node {
         }
 
         if self.allocator().is_none() {
-            return Ok(When::Now(().into()));
+            return Ok(ReplyTiming::Now(().into()));
         }
         self.use_allocator(time, |allocator, out| {
             if allocator.is_read_only() {
@@ -394,7 +403,7 @@ impl Node {
         id: RequestId,
         peer: &str,
         force: bool,
-    ) -> Result<When, RequestError> {
+    ) -> Result<ReplyTiming, RequestError> {
         if self
             .allocator()
             .is_some_and(|allocator| !allocator.may_take_over())
@@ -412,9 +421,9 @@ impl Node {
         }
 
         if self.allocator().is_none() {
-            return Ok(When::Now(Reply::Removed(None)));
+            return Ok(ReplyTiming::Now(Reply::Removed(None)));
         }
-        self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
+        self.ask_allocator(time, id, AnswerTiming::AfterSave, |allocator, out| {
             let if_reachable = if force {
                 IfReachable::Force
             } else {
@@ -424,9 +433,9 @@ impl Node {
         })
     }
 
-    fn queue_targets(&mut self, id: RequestId, change: TargetChange) -> When {
+    fn queue_targets(&mut self, id: RequestId, change: TargetChange) -> ReplyTiming {
         self.saving.retarget(id, change);
-        When::Later
+        ReplyTiming::Later
     }
 
     fn change_password(
@@ -434,7 +443,7 @@ impl Node {
         time: Time,
         id: RequestId,
         new: Password,
-    ) -> Result<When, RequestError> {
+    ) -> Result<ReplyTiming, RequestError> {
         for conn in self.keyring.change(new)? {
             self.prove_password(time, conn);
         }
@@ -442,16 +451,17 @@ impl Node {
         Ok(self.save_passwords(id, PasswordProgress { change }.into()))
     }
 
-    /// Puts the passwords in force for new connections and sessions, and answers once they are saved.
-    fn save_passwords(&mut self, id: RequestId, reply: Reply) -> When {
+    /// Puts the passwords in force for new connections and sessions, and answers once they are
+    /// saved.
+    fn save_passwords(&mut self, id: RequestId, reply: Reply) -> ReplyTiming {
         let Some(passwords) = self.keyring.passwords().cloned() else {
-            return When::Now(reply);
+            return ReplyTiming::Now(reply);
         };
 
         self.publish_handshake_config();
         self.update_path_credentials();
         self.saving
-            .start(Save::Passwords(passwords), Then::Tell(id, reply));
-        When::Later
+            .start(Save::Passwords(passwords), AfterSaveAction::Tell(id, reply));
+        ReplyTiming::Later
     }
 }

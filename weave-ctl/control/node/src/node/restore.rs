@@ -1,9 +1,12 @@
-//! The hold on a host that was restored from a backup (control.md 8.8). Such a host may trust keys that are revoked, and own
-//! addresses that it has given away. Gossip corrects both; this module decides when that has happened.
+//! The hold on a host that was restored from a backup (control.md 8.8). Such a host may trust keys
+//! that are revoked, and own addresses that it has given away. Gossip corrects both; this module
+//! decides when that has happened.
 //!
 //! # Invariants
-//! - A host on hold is like an ephemeral one without a lease: it allocates nothing, and its containers are disconnected.
-//! - It admits no host, confirms no record of another admin, and vouches for no other restored host.
+//! - A host on hold is like an ephemeral one without a lease: it allocates nothing, and its
+//!   containers are disconnected.
+//! - It admits no host, confirms no record of another admin, and vouches for no other restored
+//!   host.
 //! - No single host can end the hold, because that host may be a revoked one.
 
 use std::collections::BTreeSet;
@@ -18,9 +21,9 @@ use weave_mesh::record_set::RecordSet as _;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::{Node, Stage};
+use super::{Node, NodeStage};
 use crate::trust::report_name;
-use crate::{Request, RequestError, Time, TrustRequest};
+use crate::{NodeRequest, RequestError, Time, TrustRequest};
 
 pub(crate) const CHANNEL: &str = "weave-restore";
 /// Maximum length of a message, in bytes.
@@ -30,10 +33,12 @@ const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of the backup's hosts that must agree for the hold to end without the user.
 const MIN_WITNESSES: usize = 2;
 
-/// State of a restored host. It is saved until the hold ends. The default has no witnesses, so only the user can end it.
+/// State of a restored host. It is saved until the hold ends. The default has no witnesses, so only
+/// the user can end it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RestoreHold {
-    /// Hosts in the backup. Later ones are no witnesses, as a revoked admin could have admitted them.
+    /// Hosts in the backup. Later ones are no witnesses, as a revoked admin could have admitted
+    /// them.
     hosts: BTreeSet<PeerName>,
     #[serde(skip)]
     agreed: BTreeSet<PeerName>,
@@ -56,10 +61,11 @@ impl RestoreHold {
     }
 }
 
-/// Message of the restore channel. `uid` is that of the restored host's process, which distinguishes it from an original that still runs.
+/// Message of the restore channel. `uid` is that of the restored host's process, which
+/// distinguishes it from an original that still runs.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
-enum Message {
+enum RestoreMessage {
     Ask {
         uid: u64,
     },
@@ -88,7 +94,7 @@ impl Node {
         let uid = self.mesh().own().map_or(0, |own| own.uid);
         let (_, awaited) = self.agreed_and_awaited();
         for peer in awaited {
-            self.send_restore_message(time, peer, &Message::Ask { uid });
+            self.send_restore_message(time, peer, &RestoreMessage::Ask { uid });
         }
 
         if self.has_caught_up() {
@@ -96,19 +102,19 @@ impl Node {
         }
     }
 
-    fn on_restore_message(&mut self, time: Time, from: PeerName, message: &Message) {
+    fn on_restore_message(&mut self, time: Time, from: PeerName, message: &RestoreMessage) {
         let own = self.identity.name;
 
         match *message {
-            Message::Ask { uid } if self.hold.is_none() && self.has_uid(from, uid) => {
-                let answer = Message::Answer {
+            RestoreMessage::Ask { uid } if self.hold.is_none() && self.has_uid(from, uid) => {
+                let answer = RestoreMessage::Answer {
                     uid,
                     roster: self.roster_hash(),
                     space: self.space_fingerprint(from),
                 };
                 self.send_restore_message(time, from, &answer);
             }
-            Message::Answer { uid, roster, space } if self.has_uid(own, uid) => {
+            RestoreMessage::Answer { uid, roster, space } if self.has_uid(own, uid) => {
                 let is_same_space = space
                     .zip(self.space_fingerprint(own))
                     .is_none_or(|(theirs, ours)| theirs == ours);
@@ -120,7 +126,7 @@ impl Node {
                     hold.agreed.insert(from);
                 }
             }
-            Message::Ask { .. } | Message::Answer { .. } => {}
+            RestoreMessage::Ask { .. } | RestoreMessage::Answer { .. } => {}
         }
     }
 
@@ -129,7 +135,7 @@ impl Node {
         self.mesh().peer(peer).is_some_and(|known| known.uid == uid)
     }
 
-    fn send_restore_message(&mut self, time: Time, to: PeerName, message: &Message) {
+    fn send_restore_message(&mut self, time: Time, to: PeerName, message: &RestoreMessage) {
         if self.mesh().peer(to).is_some() {
             let payload = json!(message).to_string().into();
             self.gossip
@@ -143,7 +149,8 @@ impl Node {
         hash(&bytes)
     }
 
-    /// Returns the hosts that may know what this one has forgotten: those that have agreed, and the rest.
+    /// Returns the hosts that may know what this one has forgotten: those that have agreed, and the
+    /// rest.
     fn agreed_and_awaited(&self) -> (BTreeSet<PeerName>, BTreeSet<PeerName>) {
         let Some(hold) = &self.hold else {
             return Default::default();
@@ -175,7 +182,7 @@ impl Node {
         // A crash must not leave the old state on the disk without the hold.
         let is_roster_saved = trust.credentials().is_none() || trust.is_on_disk;
         let is_saved = is_roster_saved && self.saving.is_idle() && self.saving.failure().is_none();
-        let is_running = matches!(self.stage, Stage::Running) && trust.shut_out().is_none();
+        let is_running = matches!(self.stage, NodeStage::Running) && trust.shut_out().is_none();
         awaited.is_empty() && witnesses.count() >= MIN_WITNESSES && is_saved && is_running
     }
 
@@ -205,14 +212,15 @@ impl Node {
         Ok(())
     }
 
-    /// Refuses a request with which a host on hold would change the cluster from outdated knowledge.
-    pub(super) fn check_hold(&self, request: &Request) -> Result<(), RequestError> {
+    /// Refuses a request with which a host on hold would change the cluster from outdated
+    /// knowledge.
+    pub(super) fn check_hold(&self, request: &NodeRequest) -> Result<(), RequestError> {
         let needs_current_state = match request {
-            Request::Trust(request) => matches!(
+            NodeRequest::Trust(request) => matches!(
                 request,
                 TrustRequest::Create(_) | TrustRequest::Invite { .. } | TrustRequest::Lock { .. }
             ),
-            Request::Depart | Request::RemovePeer { .. } => true,
+            NodeRequest::Depart | NodeRequest::RemovePeer { .. } => true,
             _ => false,
         };
 

@@ -4,18 +4,19 @@ use std::sync::Arc;
 
 use weave_ipam::allocator::Allocator;
 use weave_policy::document::Document;
-use weave_policy::gossip::Receipts;
+use weave_policy::gossip::PolicyReceipts;
 use weave_policy::world::{LocalPort, World};
 use weave_types::address::IpNetwork;
 
 use super::{
-    Attempt, Context, DOCUMENTS_LOST, DOCUMENTS_TIMEOUT, DueReceipts, LABELS_TIMEOUT, Policy,
-    PolicyOutput, Snapshot, members,
+    DOCUMENTS_LOST, DOCUMENTS_TIMEOUT, DueReceipts, EnforcementAttempt, LABELS_TIMEOUT, Policy,
+    PolicyContext, PolicyOutput, PolicySnapshot, members,
 };
-use crate::Output;
+use crate::NodeOutput;
 
 impl Policy {
-    /// Returns the documents from hosts. In Kubernetes they are ignored, because they would bypass its access control.
+    /// Returns the documents from hosts. In Kubernetes they are ignored, because they would bypass
+    /// its access control.
     fn published(&self) -> impl Iterator<Item = &Arc<Document>> {
         let all = if self.is_kubernetes {
             None
@@ -43,8 +44,9 @@ impl Policy {
         self.has_policies() || local.any(|workload| workload.egress.is_some())
     }
 
-    /// Returns whether the sources have delivered documents and labels. Until then the kernel keeps the rules that it has.
-    pub(super) fn knows_sources(&mut self, context: &Context<'_>) -> bool {
+    /// Returns whether the sources have delivered documents and labels. Until then the kernel keeps
+    /// the rules that it has.
+    pub(super) fn knows_sources(&mut self, context: &PolicyContext<'_>) -> bool {
         if self.directory.is_none()
             || !self.ports.is_scanned()
             || (self.is_kubernetes && !self.cluster.is_known())
@@ -69,7 +71,7 @@ impl Policy {
     }
 
     /// Returns a snapshot of everything that verdicts depend on.
-    pub(super) fn world(&self, context: &Context<'_>) -> World {
+    pub(super) fn world(&self, context: &PolicyContext<'_>) -> World {
         let cluster = &self.cluster;
         let records = &self.channel.records;
         let mut world = World::default();
@@ -84,7 +86,8 @@ impl Policy {
         world.documents.extend(self.published().cloned());
 
         let settled = cluster.fill(&mut world);
-        // A node reports a new pod before the API server does, but its report is ignored where it contradicts the API server.
+        // A node reports a new pod before the API server does, but its report is ignored where it
+        // contradicts the API server.
         let remote = self
             .members
             .remote_containers(context, records, |endpoint| {
@@ -126,7 +129,8 @@ impl Policy {
         self.add_secondary_ports(&mut world);
         members::add_published_ports(context, records, &mut world);
 
-        // A container must not escape its rules by losing its labels, or the interface that has them.
+        // A container must not escape its rules by losing its labels, or the interface that has
+        // them.
         let primary = self.ports.iter().map(|(_, port)| &port.info);
         let mut all = primary.chain(self.others.ports.values().map(|(info, _)| info));
         world.has_lost_labels = all.any(|info| {
@@ -141,11 +145,11 @@ impl Policy {
     }
 
     /// Has the current revision written to the kernel.
-    pub(super) fn enforce(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
-        let mut attempt = Attempt {
+    pub(super) fn enforce(&mut self, context: &PolicyContext<'_>, out: &mut Vec<NodeOutput>) {
+        let mut attempt = EnforcementAttempt {
             revision: self.revision,
             at: context.time.now,
-            ..Attempt::default()
+            ..EnforcementAttempt::default()
         };
         let receipts = self.channel.take_receipts();
 
@@ -159,7 +163,7 @@ impl Policy {
             attempt.world = Arc::new(world);
             self.earlier = Arc::clone(&attempt.world);
 
-            out.push(Output::Policy(PolicyOutput::Enforce(Snapshot {
+            out.push(NodeOutput::Policy(PolicyOutput::Enforce(PolicySnapshot {
                 world: Arc::clone(&attempt.world),
                 ports: self.filtered_ports(),
                 interfaces: self.others.containers.clone(),
@@ -172,14 +176,14 @@ impl Policy {
             self.earlier = Arc::default();
             self.follow_holders(context, &World::default());
             if self.last.revision == 0 {
-                out.push(Output::Policy(PolicyOutput::Unused));
+                out.push(NodeOutput::Policy(PolicyOutput::Unused));
             }
         }
 
         self.finish(attempt, receipts);
     }
 
-    pub(super) fn finish(&mut self, attempt: Attempt, receipts: Receipts) {
+    pub(super) fn finish(&mut self, attempt: EnforcementAttempt, receipts: PolicyReceipts) {
         let error = attempt.result.first_error();
         if let Some(why) = error {
             self.errors += 1;
@@ -193,7 +197,7 @@ impl Policy {
     }
 
     /// Queues receipts for records that the latest attempt covers.
-    pub(super) fn confirm(&mut self, mut receipts: Receipts) {
+    pub(super) fn confirm(&mut self, mut receipts: PolicyReceipts) {
         if !receipts.is_empty() {
             receipts.retain_claims(|claim| self.last.world.agrees_with(claim));
             self.receipts.push(DueReceipts {

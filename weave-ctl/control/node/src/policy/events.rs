@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use weave_api_types::v1::policy::OverriddenFile;
 use weave_policy::document::{Document, DocumentId};
-use weave_policy::kubernetes::Update;
-use weave_policy::records::{Endpoint, Records};
-use weave_policy::world::{Exemption, World};
+use weave_policy::kubernetes::ClusterUpdate;
+use weave_policy::records::{Endpoint, PolicyRecords};
+use weave_policy::world::{EgressExemption, World};
 
-use super::{FreeSources, Interfaces, OtherInterfaces, PortInfo};
+use super::{ContainerInterfaces, FreeSources, OtherInterfaces, PortInfo};
 use crate::Time;
 
 /// Event for network policy.
@@ -19,13 +19,13 @@ pub enum PolicyInput {
     /// The interfaces that containers have besides those of weave have changed.
     OtherInterfaces(OtherInterfaces),
     /// The addresses of this host at which something needs no egress rule have changed.
-    Exemptions(BTreeMap<IpAddr, Exemption>),
+    Exemptions(BTreeMap<IpAddr, EgressExemption>),
     /// The policy directory has been read, for the first time or after a change.
-    Directory(Directory),
+    Directory(PolicyDirectory),
     /// The API server of Kubernetes has reported a change.
-    Cluster(Update),
+    Cluster(ClusterUpdate),
     /// Result of [`PolicyOutput::Enforce`].
-    Enforced(Enforcement),
+    Enforced(EnforcementResult),
     /// Another program has changed the rules in the kernel.
     KernelChanged,
 }
@@ -43,7 +43,7 @@ pub enum PortChange {
 
 /// Content of the policy directory.
 #[derive(Debug, Default)]
-pub struct Directory {
+pub struct PolicyDirectory {
     /// Documents by file, `None` for an invalid file; `None` if the directory cannot be listed.
     pub files: Option<BTreeMap<String, Option<Vec<Document>>>>,
     pub problems: Vec<String>,
@@ -51,9 +51,10 @@ pub struct Directory {
     pub missing: Option<String>,
 }
 
-impl Directory {
-    /// Publishes the differences between the directory and this host's records. Returns the error, if any.
-    pub(super) fn publish(&self, records: &mut Records, time: Time) -> Option<String> {
+impl PolicyDirectory {
+    /// Publishes the differences between the directory and this host's records. Returns the error,
+    /// if any.
+    pub(super) fn publish(&self, records: &mut PolicyRecords, time: Time) -> Option<String> {
         let published = records.set_directory(time.unix_ms, self.files.as_ref()?);
         published.err().map(|error| error.to_string())
     }
@@ -61,18 +62,19 @@ impl Directory {
 
 /// Result of an attempt to enforce the policy.
 #[derive(Debug, Default)]
-pub struct Enforcement {
+pub struct EnforcementResult {
     /// Whether the kernel has rules now.
     pub is_enabled: bool,
     /// Reason why the rules in the kernel could not be updated.
     pub failure: Option<String>,
     /// Reasons why ports have no filters, by interface index.
     pub failed_ports: BTreeMap<u32, String>,
-    /// Interface indices of the ports that are closed, because their rules do not fit into the kernel.
+    /// Interface indices of the ports that are closed, because their rules do not fit into the
+    /// kernel.
     pub too_large: Vec<u32>,
 }
 
-impl Enforcement {
+impl EnforcementResult {
     /// Returns the general failure, or else that of the first port without filters.
     pub(super) fn first_error(&self) -> Option<&String> {
         self.failure.as_ref().or(self.failed_ports.values().next())
@@ -82,10 +84,11 @@ impl Enforcement {
 /// Command of network policy for the kernel.
 #[derive(Debug)]
 pub enum PolicyOutput {
-    /// The rules that an earlier daemon has left stand for this state, so that a restart alone resets no connection.
+    /// The rules that an earlier daemon has left stand for this state, so that a restart alone
+    /// resets no connection.
     Adopt(Box<World>),
     /// Writes rules. [`PolicyInput::Enforced`] must follow before the next one is output.
-    Enforce(Snapshot),
+    Enforce(PolicySnapshot),
     /// The sources have been read for the first time, and have no policy.
     Unused,
     /// Sets the additional source addresses of the containers of this host.
@@ -94,12 +97,12 @@ pub enum PolicyOutput {
 
 /// Input from which the kernel's rules are made.
 #[derive(Debug)]
-pub struct Snapshot {
+pub struct PolicySnapshot {
     pub world: Arc<World>,
     /// Ports of the bridge, and secondary ports.
     pub ports: Vec<PortInfo>,
     /// See [`OtherInterfaces::containers`].
-    pub interfaces: BTreeMap<i32, Interfaces>,
+    pub interfaces: BTreeMap<i32, ContainerInterfaces>,
     pub sources: FreeSources,
     /// Whether the kernel has no rules yet.
     pub is_first: bool,
@@ -116,20 +119,22 @@ pub enum Labelling {
     PodAt(Vec<IpAddr>),
 }
 
-/// Request about network policy. Unless another reply is named, it is answered with warnings once all changes so far
-/// are enforced, on this host and on the others.
+/// Request about network policy. Unless another reply is named, it is answered with warnings once
+/// all changes so far are enforced, on this host and on the others.
 pub enum PolicyRequest {
     Apply(Vec<Document>),
     Delete(Vec<DocumentId>),
-    /// Labels the port with this interface index. The request fails if the container must not be attached, because its
-    /// rules cannot be enforced.
+    /// Labels the port with this interface index. The request fails if the container must not be
+    /// attached, because its rules cannot be enforced.
     Admit(u32, Labelling),
-    /// Waits until this host enforces the rules of the container behind this port on its secondary ports.
+    /// Waits until this host enforces the rules of the container behind this port on its secondary
+    /// ports.
     AdmitSecondary(u32),
-    /// Prepares addresses for the bridge, whose traffic no quarantine can hold back. The request fails unless the hosts
-    /// concerned confirm that they attribute the addresses to no container.
+    /// Prepares addresses for the bridge, whose traffic no quarantine can hold back. The request
+    /// fails unless the hosts concerned confirm that they attribute the addresses to no container.
     TakeForHost(Vec<IpAddr>),
-    /// Withdraws the labels of this host's containers, because the host leaves the cluster for good.
+    /// Withdraws the labels of this host's containers, because the host leaves the cluster for
+    /// good.
     Leave,
     /// Only waits.
     Enforced,

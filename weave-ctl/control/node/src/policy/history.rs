@@ -1,8 +1,9 @@
-//! Earlier holders of addresses, and the hosts that may still take the present holder for one of them (control.md 6.4).
+//! Earlier holders of addresses, and the hosts that may still take the present holder for one of
+//! them (control.md 6.4).
 //!
 //! # Invariants
-//! - Each identity that an address has had is among its `holders`, or all hosts that it concerned are among the
-//!   `unconfirmed` ones, or have confirmed a later holder.
+//! - Each identity that an address has had is among its `holders`, or all hosts that it concerned
+//!   are among the `unconfirmed` ones, or have confirmed a later holder.
 //! - A holder on this host is recorded no later than it is published.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +11,11 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use weave_policy::quarantine::Claim;
+use weave_policy::quarantine::HolderClaim;
 use weave_policy::workload::Workload;
 use weave_types::name::PeerName;
 
-use crate::{InvalidValue, Saved, Updates};
+use crate::{InvalidValue, SavedNodeState, Updates};
 
 /// Prefix of the keys in the store.
 const PREFIX: &str = "policy:address:";
@@ -25,13 +26,13 @@ const MAX_HOLDERS: usize = 4;
 /// Maximum size of an identity as JSON, in bytes.
 const MAX_IDENTITY: usize = 4096;
 
-/// Container without its name, on which no verdict depends. `None` stands for any container, and replaces those for which
-/// there is no room.
+/// Container without its name, on which no verdict depends. `None` stands for any container, and
+/// replaces those for which there is no room.
 pub(super) type Identity = Option<Workload>;
 
 /// History of one address.
 #[derive(Default, Serialize, Deserialize)]
-struct Entry {
+struct HolderHistoryEntry {
     holders: Vec<Identity>,
     /// Instance of the latest holder on this host.
     instance: Option<u64>,
@@ -42,8 +43,8 @@ struct Entry {
 }
 
 /// Histories of addresses.
-pub(super) struct History {
-    entries: BTreeMap<IpAddr, Entry>,
+pub(super) struct HolderHistory {
+    entries: BTreeMap<IpAddr, HolderHistoryEntry>,
     /// Addresses whose entries have changed since [`Self::take_changes`].
     changes: BTreeSet<IpAddr>,
 }
@@ -56,9 +57,9 @@ fn identity(workload: &Workload) -> Identity {
     })
 }
 
-impl History {
-    pub(super) fn restore(saved: &Saved) -> Result<Self, InvalidValue> {
-        let entries = saved.prefixed::<Entry>(PREFIX)?.into_iter();
+impl HolderHistory {
+    pub(super) fn restore(saved: &SavedNodeState) -> Result<Self, InvalidValue> {
+        let entries = saved.prefixed::<HolderHistoryEntry>(PREFIX)?.into_iter();
         let entries = entries.filter_map(|(address, entry)| Some((address.parse().ok()?, entry)));
         Ok(Self {
             entries: entries.collect(),
@@ -116,17 +117,17 @@ impl History {
     }
 
     /// Returns whether [`Self::assign`] has been called with this claim.
-    pub(super) fn is_assigned(&self, claim: Claim) -> bool {
+    pub(super) fn is_assigned(&self, claim: HolderClaim) -> bool {
         let entry = self.entries.get(&claim.address);
         entry.is_some_and(|entry| entry.instance == Some(claim.instance))
     }
 
-    /// Gives an address to a container of this host, or with `None` to the host itself. `concerned` are the hosts whose
-    /// verdicts depend on one of the [`Self::other_holders`].
+    /// Gives an address to a container of this host, or with `None` to the host itself. `concerned`
+    /// are the hosts whose verdicts depend on one of the [`Self::other_holders`].
     pub(super) fn assign(
         &mut self,
         unix_ms: u64,
-        claim: Claim,
+        claim: HolderClaim,
         workload: Option<&Workload>,
         concerned: BTreeSet<PeerName>,
     ) {
@@ -145,10 +146,12 @@ impl History {
     }
 
     /// Returns what each host has yet to confirm.
-    pub(super) fn claims(&self) -> BTreeMap<PeerName, Vec<Claim>> {
+    pub(super) fn claims(&self) -> BTreeMap<PeerName, Vec<HolderClaim>> {
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for (&address, entry) in &self.entries {
-            let claim = entry.instance.map(|instance| Claim { address, instance });
+            let claim = entry
+                .instance
+                .map(|instance| HolderClaim { address, instance });
             for host in &entry.unconfirmed {
                 claims.entry(*host).or_default().extend(claim);
             }
@@ -158,7 +161,7 @@ impl History {
     }
 
     /// Handles a host's confirmation. Returns whether it was missing.
-    pub(super) fn confirm(&mut self, host: PeerName, claim: Claim) -> bool {
+    pub(super) fn confirm(&mut self, host: PeerName, claim: HolderClaim) -> bool {
         let entry = self.entries.get_mut(&claim.address);
         let current = entry.filter(|entry| entry.instance == Some(claim.instance));
         let was_missing = current.is_some_and(|entry| entry.unconfirmed.remove(&host));
@@ -180,8 +183,8 @@ impl History {
         has_changed
     }
 
-    /// Forgets addresses if there are too many: first those that only other hosts have used, last those that wait for a
-    /// confirmation, and never those `in_use`.
+    /// Forgets addresses if there are too many: first those that only other hosts have used, last
+    /// those that wait for a confirmation, and never those `in_use`.
     pub(super) fn limit(&mut self, in_use: &BTreeSet<IpAddr>) {
         if self.entries.len() <= MAX_ADDRESSES + in_use.len() {
             return;
@@ -224,16 +227,16 @@ mod tests {
 
     use super::*;
 
-    fn history() -> History {
-        History {
+    fn history() -> HolderHistory {
+        HolderHistory {
             entries: BTreeMap::new(),
             changes: BTreeSet::new(),
         }
     }
 
-    fn claim(address: u32, instance: u64) -> Claim {
+    fn claim(address: u32, instance: u64) -> HolderClaim {
         let address = Ipv4Addr::from(address).into();
-        Claim { address, instance }
+        HolderClaim { address, instance }
     }
 
     fn workload(namespace: &str) -> Workload {

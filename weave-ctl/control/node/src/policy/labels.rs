@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_ipam::operations::EXPOSE;
-use weave_mesh::records::Standing;
+use weave_mesh::records::OriginStanding;
 use weave_names::entry::NameScope;
 use weave_names::names::Names;
-use weave_policy::world::Holder;
+use weave_policy::world::AddressHolder;
 
-use super::{Context, Labelling, Policy, ports};
+use super::{Labelling, Policy, PolicyContext, ports};
 use crate::Time;
 
 impl Policy {
@@ -36,9 +36,10 @@ impl Policy {
         self.unpublished = unpublished;
     }
 
-    /// Returns the container behind a port as this host's rules have it. Other hosts would take an unpublished container for
-    /// one that no denial selects, so its labels count as unknown here, which closes the port.
-    pub(super) fn enforced_holder(&self, ifindex: u32) -> Option<Holder> {
+    /// Returns the container behind a port as this host's rules have it. Other hosts would take an
+    /// unpublished container for one that no denial selects, so its labels count as unknown here,
+    /// which closes the port.
+    pub(super) fn enforced_holder(&self, ifindex: u32) -> Option<AddressHolder> {
         if self.unpublished.contains(&ifindex) && self.has_policies() {
             return None;
         }
@@ -47,11 +48,17 @@ impl Policy {
             .holder(self.ports.get(ifindex)?.endpoint.as_ref()?)
     }
 
-    pub(super) fn label(&mut self, context: &Context<'_>, ifindex: u32, labelling: Labelling) {
-        // The latest holder of an address wins. `since` is therefore set later than that of all earlier holders, even
-        // if the clocks of their hosts are ahead. Hosts that are not present lose anyway.
+    pub(super) fn label(
+        &mut self,
+        context: &PolicyContext<'_>,
+        ifindex: u32,
+        labelling: Labelling,
+    ) {
+        // The latest holder of an address wins. `since` is therefore set later than that of all
+        // earlier holders, even if the clocks of their hosts are ahead. Hosts that are not present
+        // lose anyway.
         let port = self.ports.get(ifindex);
-        let addresses = port.map(ports::Port::addresses).unwrap_or_default();
+        let addresses = port.map(ports::LabelledPort::addresses).unwrap_or_default();
         let earlier = self
             .channel
             .records
@@ -72,7 +79,7 @@ impl Policy {
     }
 
     /// Labels the ports of pods that are known by their addresses only.
-    pub(super) fn find_pods(&mut self, context: &Context<'_>) {
+    pub(super) fn find_pods(&mut self, context: &PolicyContext<'_>) {
         let found: Vec<_> = self
             .ports
             .unlabelled()
@@ -91,9 +98,9 @@ impl Policy {
         }
     }
 
-    /// Returns the addresses that this host and the containers of other hosts have been given. Those of Weave Net's hosts are
-    /// known only by their names.
-    pub(super) fn given_elsewhere(&self, context: &Context<'_>) -> BTreeSet<IpAddr> {
+    /// Returns the addresses that this host and the containers of other hosts have been given.
+    /// Those of Weave Net's hosts are known only by their names.
+    pub(super) fn given_elsewhere(&self, context: &PolicyContext<'_>) -> BTreeSet<IpAddr> {
         let mut given = self.host_addresses.clone();
         if self.has_policies() {
             given.extend(self.history.doubtful());
@@ -101,7 +108,7 @@ impl Policy {
 
         let standing = self.members.standing(context);
         for (host, address) in self.members.remote_addresses(&self.channel.records) {
-            if standing(host) != Standing::Stranger {
+            if standing(host) != OriginStanding::Stranger {
                 given.insert(address);
             }
         }

@@ -1,5 +1,5 @@
-//! Standing of the hosts whose records this host has (control.md 6.4). Containers outlive their host's daemon, so the
-//! records of a member count while it is away. Those of a stranger do not.
+//! Standing of the hosts whose records this host has (control.md 6.4). Containers outlive their
+//! host's daemon, so the records of a member count while it is away. Those of a stranger do not.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,27 +8,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use weave_membership::roster::{Role, Roster};
-use weave_mesh::records::Standing;
-use weave_policy::records::{Endpoint, Records};
-use weave_policy::world::{Holder, World};
+use weave_membership::roster::{HostRole, Roster};
+use weave_mesh::records::OriginStanding;
+use weave_policy::records::{Endpoint, PolicyRecords};
+use weave_policy::world::{AddressHolder, World};
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
-use super::Context;
-use crate::{InvalidValue, Saved, Updates};
+use super::PolicyContext;
+use crate::{InvalidValue, SavedNodeState, Updates};
 
 /// Prefix of the keys in the store.
 const PREFIX: &str = "policy:member:";
-/// Time in which a restarted daemon has published its containers again, even through Weave Net peers, which gossip
-/// every 30 s.
+/// Time in which a restarted daemon has published its containers again, even through Weave Net
+/// peers, which gossip every 30 s.
 const REPUBLISHED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Hosts to which this host has had a working route for containers' traffic.
-pub(super) struct Members {
+pub(super) struct PolicyMembers {
     hosts: BTreeSet<PeerName>,
     /// Whether the topology has changed since the last review.
     is_stale: bool,
@@ -45,8 +45,11 @@ pub(super) struct Members {
     pub(super) unjoined: Option<Networks>,
 }
 
-impl Members {
-    pub(super) fn restore(saved: &Saved, ipv6: Option<Ipv6Range>) -> Result<Self, InvalidValue> {
+impl PolicyMembers {
+    pub(super) fn restore(
+        saved: &SavedNodeState,
+        ipv6: Option<Ipv6Range>,
+    ) -> Result<Self, InvalidValue> {
         let hosts = saved.prefixed::<bool>(PREFIX)?;
         let ring = saved.addresses.as_ref().map(|saved| &saved.ring);
         Ok(Self {
@@ -73,25 +76,27 @@ impl Members {
         self.dropped_documents
     }
 
-    /// Returns a function that gives the standing of a host. Owners of address space are members too.
+    /// Returns a function that gives the standing of a host. Owners of address space are members
+    /// too.
     pub(super) fn standing<'a>(
         &'a self,
-        context: &Context<'a>,
-    ) -> impl Fn(PeerName) -> Standing + use<'a> {
+        context: &PolicyContext<'a>,
+    ) -> impl Fn(PeerName) -> OriginStanding + use<'a> {
         let mesh = context.mesh;
         let owners = context.owners();
         move |host| match mesh.peer(host) {
-            Some(_) => Standing::Present,
-            None if self.hosts.contains(&host) || owners.contains(&host) => Standing::Absent,
-            None => Standing::Stranger,
+            Some(_) => OriginStanding::Present,
+            None if self.hosts.contains(&host) || owners.contains(&host) => OriginStanding::Absent,
+            None => OriginStanding::Stranger,
         }
     }
 
-    /// Follows changes of the topology and of the address ring. Returns whether verdicts may have changed.
+    /// Follows changes of the topology and of the address ring. Returns whether verdicts may have
+    /// changed.
     pub(super) fn review(
         &mut self,
-        context: &Context<'_>,
-        records: &mut Records,
+        context: &PolicyContext<'_>,
+        records: &mut PolicyRecords,
         unsaved: &mut Updates,
     ) -> bool {
         let review = records.review(self.standing(context));
@@ -110,7 +115,8 @@ impl Members {
 
         // A member that is away has this standing as long as any of its records exists.
         let gone = self.hosts.extract_if(.., |host| {
-            context.mesh.peer(*host).is_none() && records.standing(*host) == Standing::Stranger
+            context.mesh.peer(*host).is_none()
+                && records.standing(*host) == OriginStanding::Stranger
         });
         for host in gone {
             unsaved.insert(format!("{PREFIX}{host}"), None);
@@ -119,13 +125,14 @@ impl Members {
         review.has_changed
     }
 
-    /// Returns the hosts whose containers nobody keeps up to date any more, so that their labels would pass to the next
-    /// holders of their addresses: hosts that run Weave Net again, and absent ones that were removed or have lost their
-    /// address space. `is_in_use`: whether records are gossiped through Weave Net peers.
+    /// Returns the hosts whose containers nobody keeps up to date any more, so that their labels
+    /// would pass to the next holders of their addresses: hosts that run Weave Net again, and
+    /// absent ones that were removed or have lost their address space. `is_in_use`: whether records
+    /// are gossiped through Weave Net peers.
     pub(super) fn departed(
         &mut self,
-        context: &Context<'_>,
-        records: &Records,
+        context: &PolicyContext<'_>,
+        records: &PolicyRecords,
         is_in_use: bool,
     ) -> Vec<PeerName> {
         let mesh = context.mesh;
@@ -145,7 +152,8 @@ impl Members {
                     mesh.has_left(*host) || (self.owners.contains(host) && !owners.contains(host))
                 }
                 Some(_) if mesh.is_weave_net(*host) => true,
-                // Only neighbours announce their implementation. Another host may run Weave Net if its new daemon publishes nothing.
+                // Only neighbours announce their implementation. Another host may run Weave Net if
+                // its new daemon publishes nothing.
                 Some(peer) if is_in_use && ![0, peer.uid].contains(run) => {
                     let since = silent_before.remove(host).unwrap_or(now);
                     self.silent_since.insert(*host, since);
@@ -166,7 +174,7 @@ impl Members {
     }
 
     /// Returns the host in whose address space an address lies.
-    pub(super) fn owner(&self, context: &Context<'_>, address: IpAddr) -> Option<PeerName> {
+    pub(super) fn owner(&self, context: &PolicyContext<'_>, address: IpAddr) -> Option<PeerName> {
         context
             .allocator?
             .ring()
@@ -177,7 +185,12 @@ impl Members {
     }
 
     /// Adds the address space of the other hosts with a scope to a snapshot.
-    pub(super) fn add_limited_hosts(&self, own: PeerName, records: &Records, world: &mut World) {
+    pub(super) fn add_limited_hosts(
+        &self,
+        own: PeerName,
+        records: &PolicyRecords,
+        world: &mut World,
+    ) {
         let mut limited = records
             .locked()
             .map(Roster::scoped_members)
@@ -192,7 +205,12 @@ impl Members {
     }
 
     /// Adds the containers on the external networks that this host has not joined to a snapshot.
-    pub(super) fn add_unjoined(&self, context: &Context<'_>, records: &Records, world: &mut World) {
+    pub(super) fn add_unjoined(
+        &self,
+        context: &PolicyContext<'_>,
+        records: &PolicyRecords,
+        world: &mut World,
+    ) {
         let Some(networks) = &self.unjoined else {
             return;
         };
@@ -211,7 +229,7 @@ impl Members {
                     && networks.at(address).is_some()
                     && self.owner(context, address) == Some(host)
                 {
-                    let holder = Holder {
+                    let holder = AddressHolder {
                         workload: Arc::clone(&endpoint.workload),
                         instance: endpoint.since,
                     };
@@ -221,11 +239,12 @@ impl Members {
         }
     }
 
-    /// Returns the addresses of other hosts' containers, each with its host. A container has its address even if its labels
-    /// don't count, as outside its host's scope. With host keys, a host can claim only the addresses that it may use.
+    /// Returns the addresses of other hosts' containers, each with its host. A container has its
+    /// address even if its labels don't count, as outside its host's scope. With host keys, a host
+    /// can claim only the addresses that it may use.
     pub(super) fn remote_addresses(
         &self,
-        records: &Records,
+        records: &PolicyRecords,
     ) -> impl Iterator<Item = (PeerName, IpAddr)> {
         let claims = records.remote_endpoints().flat_map(|(host, endpoint)| {
             endpoint
@@ -239,11 +258,12 @@ impl Members {
         })
     }
 
-    /// Returns the containers of other hosts. Of two with one address, the one that has it comes later.
+    /// Returns the containers of other hosts. Of two with one address, the one that has it comes
+    /// later.
     pub(super) fn remote_containers<'a>(
         &self,
-        context: &Context<'_>,
-        records: &'a Records,
+        context: &PolicyContext<'_>,
+        records: &'a PolicyRecords,
         counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<Cow<'a, Endpoint>> {
         records.credible_endpoints(
@@ -259,7 +279,11 @@ impl Members {
 }
 
 /// Adds the ports that other hosts publish to a snapshot that has their containers.
-pub(super) fn add_published_ports(context: &Context<'_>, records: &Records, world: &mut World) {
+pub(super) fn add_published_ports(
+    context: &PolicyContext<'_>,
+    records: &PolicyRecords,
+    world: &mut World,
+) {
     if !world.has_admin_denials() {
         return;
     }
@@ -291,13 +315,14 @@ fn is_admin(roster: &Roster, name: PeerName) -> bool {
     roster
         .hosts()
         .values()
-        .any(|host| host.name == name && host.is_member() && host.role == Role::Admin)
+        .any(|host| host.name == name && host.is_member() && host.role == HostRole::Admin)
 }
 
-/// Returns the addresses of a host. Its own word counts only if it may change policies anyway, or it could close any server.
+/// Returns the addresses of a host. Its own word counts only if it may change policies anyway, or
+/// it could close any server.
 fn underlay_addresses(
-    context: &Context<'_>,
-    records: &Records,
+    context: &PolicyContext<'_>,
+    records: &PolicyRecords,
     host: PeerName,
 ) -> BTreeSet<IpAddr> {
     let mut all = context.mesh.observed_addresses_of(host);

@@ -1,7 +1,8 @@
 //! Ports of this host's containers, each with the labels of its container.
 //!
-//! `Ports` follows the ports that the kernel reports, and attaches the labels that a runtime supplies or that an earlier daemon
-//! has saved. It also tracks which labels have to be saved.
+//! `LabelledPorts` follows the ports that the kernel reports, and attaches the labels that a
+//! runtime supplies or that an earlier daemon has saved. It also tracks which labels have to be
+//! saved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,14 +24,14 @@ pub struct PortInfo {
     /// ID that the host has for the container's network namespace.
     pub netns_id: Option<i32>,
     /// Source addresses that the container may use; `None` if the port's alias has none.
-    pub sender: Option<Sender>,
+    pub sender: Option<SenderAddresses>,
     /// Whether the port is marked as one to which enforced rules have applied.
     pub was_restricted: bool,
 }
 
 /// Source addresses that a container may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sender {
+pub struct SenderAddresses {
     /// MAC address that others see.
     pub mac: [u8; 6],
     /// MAC address in the container, if that is another one.
@@ -41,11 +42,12 @@ pub struct Sender {
     pub sources: Sources,
 }
 
-/// For each port with [`Sources::Networks`], by interface index: the parts of them that nobody has been given.
+/// For each port with [`Sources::Networks`], by interface index: the parts of them that nobody has
+/// been given.
 pub type FreeSources = BTreeMap<u32, Vec<RangeInclusive<IpAddr>>>;
 
 #[derive(Clone, Default, PartialEq)]
-pub(crate) struct Port {
+pub(crate) struct LabelledPort {
     pub(super) info: PortInfo,
     /// Container. Its addresses are used only if the port does not list them.
     pub(super) endpoint: Option<Endpoint>,
@@ -53,7 +55,7 @@ pub(crate) struct Port {
     unresolved: Option<Labelling>,
 }
 
-impl Port {
+impl LabelledPort {
     /// Returns the addresses that the container has been given, if its port lists them.
     pub(super) fn listed_addresses(&self) -> Option<&Vec<IpAddr>> {
         Some(&self.info.sender.as_ref()?.addresses)
@@ -97,20 +99,21 @@ impl Port {
     }
 }
 
-/// Returns whether new labels describe the container that a port already has. With other labels, anything but a pod counts as
-/// another container, which the hosts have to confirm.
+/// Returns whether new labels describe the container that a port already has. With other labels,
+/// anything but a pod counts as another container, which the hosts have to confirm.
 fn is_same_container(known: &Endpoint, new: &Endpoint) -> bool {
     let (old, new) = (&known.workload, &new.workload);
     known.pod.is_some() || (&old.namespace, &old.labels) == (&new.namespace, &new.labels)
 }
 
-/// Saved labels. Names of ports are used again, so interface index and MAC address must match as well.
+/// Saved labels. Names of ports are used again, so interface index and MAC address must match as
+/// well.
 type Saved = (u32, Option<[u8; 6]>, Endpoint);
 
 /// All ports.
 #[derive(Default)]
-pub(crate) struct Ports {
-    by_index: BTreeMap<u32, Port>,
+pub(crate) struct LabelledPorts {
+    by_index: BTreeMap<u32, LabelledPort>,
     /// Labels from the disk whose ports have not been seen yet, by name.
     restored: BTreeMap<String, Saved>,
     changes: BTreeMap<String, Option<Value>>,
@@ -119,10 +122,10 @@ pub(crate) struct Ports {
     is_scan_reported: bool,
 }
 
-impl Ports {
+impl LabelledPorts {
     pub(super) fn restore(mut restored: BTreeMap<String, Saved>, is_kubernetes: bool) -> Self {
-        // Pods that were attached while policies were ignored were saved as containers without labels. These entries
-        // are dropped, so that the pods are looked up again.
+        // Pods that were attached while policies were ignored were saved as containers without
+        // labels. These entries are dropped, so that the pods are looked up again.
         restored.retain(|_, (.., endpoint)| {
             !is_kubernetes || endpoint.pod.is_some() || !endpoint.workload.labels.is_empty()
         });
@@ -182,7 +185,7 @@ impl Ports {
         self.set(port);
     }
 
-    fn set(&mut self, port: Port) {
+    fn set(&mut self, port: LabelledPort) {
         let ifindex = port.info.ifindex;
         if self.get(ifindex) != Some(&port) {
             let endpoint = port.endpoint.as_ref();
@@ -192,8 +195,8 @@ impl Ports {
         }
     }
 
-    /// Sets the container of a port. `since` is the time from which it holds its addresses, in Unix milliseconds; a
-    /// port that already has a container keeps its earlier time.
+    /// Sets the container of a port. `since` is the time from which it holds its addresses, in Unix
+    /// milliseconds; a port that already has a container keeps its earlier time.
     pub(super) fn label(&mut self, ifindex: u32, labelling: Labelling, since: u64) {
         let Some(mut port) = self.get(ifindex).cloned() else {
             return;
@@ -216,7 +219,7 @@ impl Ports {
     }
 
     fn remove(&mut self, ifindex: u32) {
-        let Some(Port { info, .. }) = self.by_index.remove(&ifindex) else {
+        let Some(LabelledPort { info, .. }) = self.by_index.remove(&ifindex) else {
             return;
         };
         self.changes.insert(info.name.clone(), None);
@@ -236,11 +239,11 @@ impl Ports {
         std::mem::take(&mut self.changes)
     }
 
-    pub(super) fn get(&self, ifindex: u32) -> Option<&Port> {
+    pub(super) fn get(&self, ifindex: u32) -> Option<&LabelledPort> {
         self.by_index.get(&ifindex)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &Port)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &LabelledPort)> {
         self.by_index.iter().map(|(ifindex, port)| (*ifindex, port))
     }
 
@@ -251,8 +254,8 @@ impl Ports {
         })
     }
 
-    /// Returns what the containers may use of the networks that they are allowed. `elsewhere` returns the addresses of
-    /// all but this host's containers.
+    /// Returns what the containers may use of the networks that they are allowed. `elsewhere`
+    /// returns the addresses of all but this host's containers.
     pub(super) fn free_sources(&self, elsewhere: impl FnOnce() -> BTreeSet<IpAddr>) -> FreeSources {
         let allowed: Vec<_> = self
             .iter()
@@ -264,7 +267,7 @@ impl Ports {
         }
 
         let mut given = elsewhere();
-        given.extend(self.by_index.values().flat_map(Port::addresses));
+        given.extend(self.by_index.values().flat_map(LabelledPort::addresses));
         allowed
             .into_iter()
             .map(|(ifindex, sources)| (ifindex, sources.ranges(&given)))
@@ -279,7 +282,8 @@ impl Ports {
             .map(|(ifindex, _)| *ifindex)
     }
 
-    /// Returns the interface index of the latest port with labels that leads into a network namespace.
+    /// Returns the interface index of the latest port with labels that leads into a network
+    /// namespace.
     pub(super) fn labelled_in(&self, netns_id: i32) -> Option<u32> {
         self.by_index
             .iter()
@@ -292,7 +296,7 @@ impl Ports {
         self.by_index
             .values()
             .filter(|port| port.addresses().contains(&address))
-            .find_map(Port::workload)
+            .find_map(LabelledPort::workload)
     }
 
     /// Returns the name of each port's container, by interface index.
@@ -304,7 +308,7 @@ impl Ports {
 
     /// Returns the IPv4 addresses of all containers.
     pub(crate) fn ipv4_addresses(&self) -> impl Iterator<Item = Address> {
-        let all = self.by_index.values().flat_map(Port::addresses);
+        let all = self.by_index.values().flat_map(LabelledPort::addresses);
         all.filter_map(|address| match address {
             IpAddr::V4(address) => Some(address.into()),
             IpAddr::V6(_) => None,

@@ -1,4 +1,5 @@
-//! Ports that this host has had lately. A short job is gone before its flows are read, and they still need its name.
+//! Ports that this host has had lately. A short job is gone before its flows are read, and they
+//! still need its name.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,8 @@ impl Policy {
     pub(super) fn remember_secondary_ports(&mut self) {
         let mut world = World::default();
         self.add_secondary_ports(&mut world);
-        // A container's weave port may be deleted first. Its secondary ports then keep the labels that are remembered.
+        // A container's weave port may be deleted first. Its secondary ports then keep the labels
+        // that are remembered.
         world
             .ports
             .retain(|ifindex, port| port.workload.is_some() || !self.recent.contains_key(ifindex));

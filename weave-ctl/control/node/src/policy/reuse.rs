@@ -1,28 +1,29 @@
-//! Reused addresses (control.md 6.4). A host whose gossip is late would give a new container the rights of the address's
-//! earlier holder. The container is therefore in quarantine towards such a host, until that one has confirmed it.
+//! Reused addresses (control.md 6.4). A host whose gossip is late would give a new container the
+//! rights of the address's earlier holder. The container is therefore in quarantine towards such a
+//! host, until that one has confirmed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_ipam::operations::EXPOSE;
-use weave_mesh::records::Standing;
+use weave_mesh::records::OriginStanding;
 use weave_policy::document::Document;
-use weave_policy::kubernetes::Cluster;
-use weave_policy::quarantine::{Claim, UnconfirmedHost};
-use weave_policy::records::Records;
+use weave_policy::kubernetes::ClusterObjects;
+use weave_policy::quarantine::{HolderClaim, UnconfirmedHost};
+use weave_policy::records::PolicyRecords;
 use weave_policy::workload::Workload;
 use weave_policy::world::{LocalPort, World};
 use weave_types::address::{Address, IpNetwork};
 use weave_types::name::PeerName;
 
-use super::{Context, Policy};
+use super::{Policy, PolicyContext};
 
 /// Hosts that each container in quarantine cannot reach, by the interface index of its port.
 pub(super) type Quarantined = BTreeMap<u32, BTreeSet<PeerName>>;
 
 /// Returns the containers of other hosts that an earlier daemon has saved.
-pub(super) fn saved_holders(cluster: &Cluster, records: &Records) -> Arc<World> {
+pub(super) fn saved_holders(cluster: &ClusterObjects, records: &PolicyRecords) -> Arc<World> {
     let mut world = World::default();
     cluster.fill(&mut world);
     for (_, endpoint) in records.remote_endpoints() {
@@ -32,7 +33,8 @@ pub(super) fn saved_holders(cluster: &Cluster, records: &Records) -> Arc<World> 
 }
 
 impl Policy {
-    /// Returns the addresses that the bridge may get only after other hosts have confirmed the change.
+    /// Returns the addresses that the bridge may get only after other hosts have confirmed the
+    /// change.
     pub(crate) fn unfit_for_bridge(&self) -> BTreeSet<Address> {
         if !self.has_policies() {
             return BTreeSet::new();
@@ -47,9 +49,9 @@ impl Policy {
             .collect()
     }
 
-    /// Tells the other hosts whether this one can forward their containers' connections, which it then judges by its own labels.
-    /// On a Kubernetes node, the target's node judges them.
-    pub(super) fn publish_forwarding(&mut self, context: &Context<'_>) {
+    /// Tells the other hosts whether this one can forward their containers' connections, which it
+    /// then judges by its own labels. On a Kubernetes node, the target's node judges them.
+    pub(super) fn publish_forwarding(&mut self, context: &PolicyContext<'_>) {
         let has_address = context
             .allocator
             .is_some_and(|allocator| !allocator.addresses_of(EXPOSE).is_empty());
@@ -62,8 +64,9 @@ impl Policy {
         }
     }
 
-    /// Returns the addresses of this host's containers that the history does not attribute to them yet.
-    fn new_holders(&self) -> Vec<(Claim, Arc<Workload>)> {
+    /// Returns the addresses of this host's containers that the history does not attribute to them
+    /// yet.
+    fn new_holders(&self) -> Vec<(HolderClaim, Arc<Workload>)> {
         let mut new = Vec::new();
         for (ifindex, port) in self.ports.iter() {
             let Some(holder) = port
@@ -76,7 +79,7 @@ impl Policy {
 
             for address in port.addresses() {
                 let instance = holder.instance;
-                let claim = Claim { address, instance };
+                let claim = HolderClaim { address, instance };
                 // Of two ports with one address, the later one has it.
                 if !self.history.is_assigned(claim) && self.ports.port_of(address) == Some(ifindex)
                 {
@@ -89,15 +92,16 @@ impl Policy {
     }
 
     /// Records the new containers of this host, which may end before any rules are made for them.
-    pub(super) fn remember_new_holders(&mut self, context: &Context<'_>) {
+    pub(super) fn remember_new_holders(&mut self, context: &PolicyContext<'_>) {
         for (claim, workload) in self.new_holders() {
             self.history
                 .remember(context.time.unix_ms, claim.address, &workload);
         }
     }
 
-    /// Brings the history up to date with a snapshot, and asks for the confirmations that new containers need.
-    pub(super) fn follow_holders(&mut self, context: &Context<'_>, world: &World) {
+    /// Brings the history up to date with a snapshot, and asks for the confirmations that new
+    /// containers need.
+    pub(super) fn follow_holders(&mut self, context: &PolicyContext<'_>, world: &World) {
         for (address, former) in world.vacated_since(&self.earlier) {
             self.history.remember(context.time.unix_ms, address, former);
             // A container of this host with changed labels may end while no daemon runs.
@@ -116,9 +120,9 @@ impl Policy {
         self.history.limit(&in_use.collect());
     }
 
-    /// Asks the hosts to confirm that the vacated addresses within containers' further sources belong to nobody. Until then no
-    /// container may send from them.
-    fn release_further_sources(&mut self, context: &Context<'_>, world: &World) {
+    /// Asks the hosts to confirm that the vacated addresses within containers' further sources
+    /// belong to nobody. Until then no container may send from them.
+    fn release_further_sources(&mut self, context: &PolicyContext<'_>, world: &World) {
         let networks: Vec<_> = self
             .ports
             .iter()
@@ -136,17 +140,18 @@ impl Policy {
 
         let instance = context.time.unix_ms;
         for address in vacated {
-            self.assign(context, world, Claim { address, instance }, None);
+            self.assign(context, world, HolderClaim { address, instance }, None);
             self.revision += 1;
         }
     }
 
-    /// Gives an address to a container of this host, or with `None` to the host itself, and asks the hosts concerned.
+    /// Gives an address to a container of this host, or with `None` to the host itself, and asks
+    /// the hosts concerned.
     pub(super) fn assign(
         &mut self,
-        context: &Context<'_>,
+        context: &PolicyContext<'_>,
         world: &World,
-        claim: Claim,
+        claim: HolderClaim,
         workload: Option<&Workload>,
     ) {
         let mut policies = Vec::new();
@@ -170,7 +175,7 @@ impl Policy {
         if is_selected || !policies.is_empty() {
             let standing = self.members.standing(context);
             let forwarders = self.channel.records.forwarders();
-            concerned.extend(forwarders.filter(|host| standing(*host) != Standing::Stranger));
+            concerned.extend(forwarders.filter(|host| standing(*host) != OriginStanding::Stranger));
         }
 
         self.history
@@ -195,8 +200,9 @@ impl Policy {
         self.channel.claims = self.history.claims();
     }
 
-    /// Asks again for the missing confirmations. A host that publishes nothing, such as a removed one, need not give any.
-    pub(super) fn repeat_questions(&mut self, context: &Context<'_>) {
+    /// Asks again for the missing confirmations. A host that publishes nothing, such as a removed
+    /// one, need not give any.
+    pub(super) fn repeat_questions(&mut self, context: &PolicyContext<'_>) {
         let hosts = self.channel.records.hosts();
         self.revision += u64::from(self.history.retain_hosts(|host| hosts.contains_key(host)));
         self.channel.claims = self.history.claims();
@@ -209,7 +215,11 @@ impl Policy {
     }
 
     /// Adds the rules for the containers in quarantine to a snapshot.
-    pub(super) fn add_quarantines(&self, context: &Context<'_>, world: &mut World) -> Quarantined {
+    pub(super) fn add_quarantines(
+        &self,
+        context: &PolicyContext<'_>,
+        world: &mut World,
+    ) -> Quarantined {
         let mut quarantined = Quarantined::new();
         if world.enforced_on(None).is_none() {
             return quarantined;
@@ -237,7 +247,12 @@ impl Policy {
     }
 
     /// Returns the address space of a host, and its containers outside of that.
-    fn networks_of(&self, context: &Context<'_>, world: &World, host: PeerName) -> Vec<IpNetwork> {
+    fn networks_of(
+        &self,
+        context: &PolicyContext<'_>,
+        world: &World,
+        host: PeerName,
+    ) -> Vec<IpNetwork> {
         let mut networks = Vec::new();
         if let Some(allocator) = context.allocator {
             let owned = allocator
@@ -274,10 +289,11 @@ impl Policy {
         networks
     }
 
-    /// Returns the other hosts, present or absent, with a container to which one of these policies may apply.
+    /// Returns the other hosts, present or absent, with a container to which one of these policies
+    /// may apply.
     pub(super) fn subject_hosts(
         &self,
-        context: &Context<'_>,
+        context: &PolicyContext<'_>,
         world: &World,
         policies: &[Arc<Document>],
     ) -> BTreeSet<PeerName> {
@@ -288,7 +304,7 @@ impl Policy {
 
         let standing = self.members.standing(context);
         for (host, endpoint) in self.channel.records.remote_endpoints() {
-            if hosts.contains(&host) || standing(host) == Standing::Stranger {
+            if hosts.contains(&host) || standing(host) == OriginStanding::Stranger {
                 continue;
             }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_policy::sandbox;
-use weave_policy::world::{LocalPort, Secondary, World};
+use weave_policy::world::{LocalPort, SecondaryPort, World};
 use weave_types::sources::Sources;
 
 use super::{Policy, PortInfo};
@@ -11,15 +11,16 @@ use super::{Policy, PortInfo};
 /// Interfaces of all attached containers of this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OtherInterfaces {
-    /// Secondary ports, by interface index. [`Secondary::primary`] is set only if a runtime has reported it.
-    pub ports: BTreeMap<u32, (PortInfo, Secondary)>,
+    /// Secondary ports, by interface index. [`SecondaryPort::primary`] is set only if a runtime has
+    /// reported it.
+    pub ports: BTreeMap<u32, (PortInfo, SecondaryPort)>,
     /// Interfaces inside the containers, by [`PortInfo::netns_id`].
-    pub containers: BTreeMap<i32, Interfaces>,
+    pub containers: BTreeMap<i32, ContainerInterfaces>,
 }
 
 /// Interfaces inside one container, by their indices there.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Interfaces {
+pub struct ContainerInterfaces {
     /// Interfaces that lead to a port of this host, or nowhere.
     pub filtered: BTreeSet<u32>,
     /// Names of the interfaces that lead out without a port on this host, such as macvlan.
@@ -39,7 +40,7 @@ impl OtherInterfaces {
 
 impl Policy {
     /// Returns the port of the weave bridge whose labels a secondary port has.
-    fn primary_of(&self, info: &PortInfo, secondary: &Secondary) -> Option<u32> {
+    fn primary_of(&self, info: &PortInfo, secondary: &SecondaryPort) -> Option<u32> {
         let told = secondary
             .primary
             .filter(|ifindex| self.ports.get(*ifindex).is_some());
@@ -57,7 +58,8 @@ impl Policy {
                 .map(|sender| sender.addresses.clone())
                 .unwrap_or_default();
 
-            // WeaveDNS knows a sandbox by its addresses, so its port is closed until they are known.
+            // WeaveDNS knows a sandbox by its addresses, so its port is closed until they are
+            // known.
             let holder =
                 holder.filter(|holder| holder.workload.egress.is_none() || !addresses.is_empty());
             if let Some(holder) = &holder {
@@ -73,7 +75,7 @@ impl Policy {
                 workload: holder.map(|holder| holder.workload),
                 addresses,
                 netns_id: info.netns_id,
-                secondary: Some(Secondary {
+                secondary: Some(SecondaryPort {
                     primary,
                     ..secondary.clone()
                 }),
@@ -106,7 +108,8 @@ impl Policy {
         all
     }
 
-    /// Returns the reasons why the rules of the container behind a port differ from those that its owner expects.
+    /// Returns the reasons why the rules of the container behind a port differ from those that its
+    /// owner expects.
     pub(super) fn problems_of(&self, ifindex: u32) -> Vec<String> {
         let mut problems = Vec::new();
         let world = &self.last.world;

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use weave_api_types::policy as report;
 use weave_api_types::v1::policy::OverriddenFile;
-use weave_policy::records::Published;
+use weave_policy::records::PublishedDocument;
 use weave_types::name::PeerName;
 
-use super::{Context, Labelling, ONLY_KUBECTL, Policy, PolicyView};
+use super::{Labelling, ONLY_KUBECTL, Policy, PolicyContext, PolicyView};
 
 impl Policy {
     /// Returns the report without the kernel's counters; `None` while network policy is not in use.
@@ -103,7 +103,8 @@ impl Policy {
             .then_some(report)
     }
 
-    /// Returns the containers whose ports are closed, because their rules do not fit into the kernel.
+    /// Returns the containers whose ports are closed, because their rules do not fit into the
+    /// kernel.
     fn closed_containers(&self) -> Vec<report::ClosedContainer> {
         self.last
             .result
@@ -150,7 +151,7 @@ impl Policy {
         all.collect()
     }
 
-    pub(super) fn view(&self, context: &Context<'_>) -> PolicyView {
+    pub(super) fn view(&self, context: &PolicyContext<'_>) -> PolicyView {
         let records = &self.channel.records;
         let mut world = self.world(context);
         self.add_quarantines(context, &mut world);
@@ -198,7 +199,7 @@ impl Policy {
 }
 
 /// Says where a document comes from: `FILE on HOST` or `applied on HOST`.
-fn describe_source(context: &Context<'_>, published: &Published<'_>) -> String {
+fn describe_source(context: &PolicyContext<'_>, published: &PublishedDocument<'_>) -> String {
     let host = context.nickname(published.origin);
     format!("{} on {host}", published.file.unwrap_or("applied"))
 }

@@ -1,7 +1,8 @@
 //! Requests that are answered once their change is enforced, on this host and on the others.
 //!
-//! Each such request is a `Waiter`. It first waits for this host's rules, and then for the receipts of the hosts concerned. A host
-//! that does not confirm in time normally causes a warning rather than an error.
+//! Each such request is a `EnforcementWaiter`. It first waits for this host's rules, and then for
+//! the receipts of the hosts concerned. A host that does not confirm in time normally causes a
+//! warning rather than an error.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,16 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_api_types::policy::TOO_LARGE;
-use weave_policy::gossip::Delivery;
-use weave_policy::quarantine::Claim;
+use weave_policy::gossip::PendingDelivery;
+use weave_policy::quarantine::HolderClaim;
 use weave_types::Now;
 use weave_types::name::PeerName;
 use weave_types::sources::Sources;
 
-use super::{Context, Policy};
-use crate::{Output, Reply, RequestError, RequestId};
+use super::{Policy, PolicyContext};
+use crate::{NodeOutput, Reply, RequestError, RequestId};
 
-/// Maximum wait for other hosts to learn of a new container. After that, its first packets to them may be dropped.
+/// Maximum wait for other hosts to learn of a new container. After that, its first packets to them
+/// may be dropped.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for other hosts to enforce a changed document.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,7 +28,7 @@ const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(15);
 const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Subject of a request that waits for enforcement.
-pub(super) enum Subject {
+pub(super) enum WaitSubject {
     /// All changes so far.
     Changes,
     /// Port that is being attached, by its interface index.
@@ -38,20 +40,21 @@ pub(super) enum Subject {
 }
 
 /// Request that waits until a revision is enforced.
-pub(super) struct Waiter {
+pub(super) struct EnforcementWaiter {
     request: RequestId,
     revision: u64,
     since: Now,
-    subject: Subject,
-    /// `None` until this host enforces the rules of the port, which tell what other hosts are concerned.
-    delivery: Option<Delivery>,
+    subject: WaitSubject,
+    /// `None` until this host enforces the rules of the port, which tell what other hosts are
+    /// concerned.
+    delivery: Option<PendingDelivery>,
 }
 
-impl Waiter {
+impl EnforcementWaiter {
     fn port(&self) -> Option<u32> {
         match self.subject {
-            Subject::Port(ifindex) | Subject::SecondaryPorts(ifindex) => Some(ifindex),
-            Subject::Changes | Subject::HostAddresses(_) => None,
+            WaitSubject::Port(ifindex) | WaitSubject::SecondaryPorts(ifindex) => Some(ifindex),
+            WaitSubject::Changes | WaitSubject::HostAddresses(_) => None,
         }
     }
 }
@@ -60,24 +63,26 @@ impl Policy {
     /// Answers when all changes so far are enforced.
     pub(super) fn answer_when_enforced(
         &mut self,
-        context: &Context<'_>,
+        context: &PolicyContext<'_>,
         request: RequestId,
-        subject: Subject,
+        subject: WaitSubject,
     ) {
         self.collect_changes(context.time);
         let delivery = match subject {
-            Subject::Changes => {
+            WaitSubject::Changes => {
                 let hosts = self.channel.records.hosts().into_keys();
                 let hosts = hosts.filter(|host| context.can_confirm(*host));
                 Some(self.channel.deliver_unsent(hosts.collect()))
             }
-            Subject::Port(_) if self.has_policies() && self.channel.has_unsent_containers() => None,
-            Subject::Port(_) | Subject::HostAddresses(_) | Subject::SecondaryPorts(_) => {
-                Some(Delivery::default())
+            WaitSubject::Port(_) if self.has_policies() && self.channel.has_unsent_containers() => {
+                None
             }
+            WaitSubject::Port(_)
+            | WaitSubject::HostAddresses(_)
+            | WaitSubject::SecondaryPorts(_) => Some(PendingDelivery::default()),
         };
 
-        self.waiters.push(Waiter {
+        self.waiters.push(EnforcementWaiter {
             request,
             revision: self.revision,
             since: context.time.now,
@@ -98,7 +103,11 @@ impl Policy {
             .collect()
     }
 
-    pub(super) fn answer_waiters(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
+    pub(super) fn answer_waiters(
+        &mut self,
+        context: &PolicyContext<'_>,
+        out: &mut Vec<NodeOutput>,
+    ) {
         let mut waiters = std::mem::take(&mut self.waiters);
         self.channel.check(
             waiters
@@ -108,16 +117,17 @@ impl Policy {
 
         for mut waiter in waiters {
             match self.result(context, &mut waiter).transpose() {
-                Some(result) => {
-                    out.push(Output::Answer(waiter.request, result.map(Reply::Warnings)))
-                }
+                Some(result) => out.push(NodeOutput::Answer(
+                    waiter.request,
+                    result.map(Reply::Warnings),
+                )),
                 None => self.waiters.push(waiter),
             }
         }
     }
 
     /// Returns the other hosts whose verdicts change once they know the container at a port.
-    fn concerned_hosts(&self, context: &Context<'_>, ifindex: u32) -> BTreeSet<PeerName> {
+    fn concerned_hosts(&self, context: &PolicyContext<'_>, ifindex: u32) -> BTreeSet<PeerName> {
         let world = &self.last.world;
         let port = world.ports.get(&ifindex).into_iter();
         let policies: Vec<_> = port
@@ -129,10 +139,11 @@ impl Policy {
         hosts
     }
 
-    /// Returns whether the bridge may have these addresses now. `instance` stands for this host in its claims.
+    /// Returns whether the bridge may have these addresses now. `instance` stands for this host in
+    /// its claims.
     fn are_free(
         &mut self,
-        context: &Context<'_>,
+        context: &PolicyContext<'_>,
         addresses: &[IpAddr],
         instance: u64,
         is_late: bool,
@@ -146,7 +157,7 @@ impl Policy {
                 continue;
             }
 
-            let claim = Claim { address, instance };
+            let claim = HolderClaim { address, instance };
             if !self.history.is_assigned(claim) {
                 self.assign(context, &world, claim, None);
             }
@@ -169,18 +180,18 @@ impl Policy {
     /// Returns the warnings for a request; `None` while it has to wait.
     fn result(
         &mut self,
-        context: &Context<'_>,
-        waiter: &mut Waiter,
+        context: &PolicyContext<'_>,
+        waiter: &mut EnforcementWaiter,
     ) -> Result<Option<Vec<String>>, RequestError> {
         let now = context.time.now;
         let Some(mut warnings) = self.local_result(now, waiter)? else {
             return Ok(None);
         };
 
-        if let Subject::SecondaryPorts(_) = waiter.subject {
+        if let WaitSubject::SecondaryPorts(_) = waiter.subject {
             return Ok(Some(warnings));
         }
-        if let Subject::HostAddresses(addresses) = &waiter.subject {
+        if let WaitSubject::HostAddresses(addresses) = &waiter.subject {
             let is_late = waiter.since + CONTAINER_TIMEOUT <= now;
             let are_free = self.are_free(context, addresses, waiter.request, is_late)?;
             return Ok(are_free.then_some(warnings));
@@ -234,7 +245,11 @@ impl Policy {
     }
 
     /// As [`Self::result`], but for this host alone.
-    fn local_result(&self, now: Now, waiter: &Waiter) -> Result<Option<Vec<String>>, RequestError> {
+    fn local_result(
+        &self,
+        now: Now,
+        waiter: &EnforcementWaiter,
+    ) -> Result<Option<Vec<String>>, RequestError> {
         let waited = now.saturating_sub(waiter.since);
         let result = &self.last.result;
         if self.is_kubernetes && !self.cluster.is_known() {
@@ -298,7 +313,8 @@ impl Policy {
     }
 }
 
-/// Keeps a request waiting for something that the API server has not reported, or fails it after the timeout.
+/// Keeps a request waiting for something that the API server has not reported, or fails it after
+/// the timeout.
 fn await_api_server(waited: Duration, what: &str) -> Result<Option<Vec<String>>, RequestError> {
     if waited > KUBERNETES_TIMEOUT {
         return Err(RequestError::Internal(format!(

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_api_types::v1::paths::{PathRow, PathTable};
-use weave_api_types::{IndirectPeer, Relay, Remote};
+use weave_api_types::{IndirectPeer, Relay, RemotePeerStatus};
 use weave_mesh::core::Mesh;
 use weave_mesh::status::ConnectionStatus;
 use weave_paths::FASTDP;
 use weave_types::name::PeerName;
 use weave_types::path_table::{PathEntry, RelayReason};
 
-use super::Sources;
+use super::ReportSources;
 
-impl Sources<'_> {
+impl ReportSources<'_> {
     pub(super) fn path_tables(&self, mesh: &Mesh) -> Vec<PathTable> {
         let mut tables: Vec<_> = mesh
             .peers()
@@ -38,7 +38,8 @@ impl Sources<'_> {
         idle.map(|peer| peer.to_string()).collect()
     }
 
-    /// Describes the peers that have a route or a connection over UDP, but no TCP connection, and are not idle.
+    /// Describes the peers that have a route or a connection over UDP, but no TCP connection, and
+    /// are not idle.
     pub(super) fn indirect_peers(
         &self,
         mesh: &Mesh,
@@ -90,10 +91,11 @@ impl Sources<'_> {
         peer
     }
 
-    /// Adds the route of a neighbour's frames, unless it leads to `connected`, the address of its connection.
+    /// Adds the route of a neighbour's frames, unless it leads to `connected`, the address of its
+    /// connection.
     pub(super) fn add_other_route(
         &self,
-        remote: &mut Remote,
+        remote: &mut RemotePeerStatus,
         mesh: &Mesh,
         name: PeerName,
         connected: IpAddr,

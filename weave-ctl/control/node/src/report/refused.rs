@@ -1,40 +1,51 @@
-//! The addresses, names and labels that the hosts of a cluster with host keys refuse, or will refuse after the lock.
+//! The addresses, names and labels that the hosts of a cluster with host keys refuse, or will
+//! refuse after the lock.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weave_api_types::hosts::Refused;
+use weave_api_types::hosts::RefusedResource;
 use weave_ipam::operations::EXPOSE;
-use weave_membership::roster::Host;
-use weave_names::authority::{Authority, Refusal};
+use weave_membership::roster::RosterHost;
+use weave_names::authority::{NameAuthority, NameRefusal};
 use weave_policy::workload::Workload;
 
-use crate::parts::Parts;
+use crate::parts::GossipParts;
 use crate::trust::grants::remedy;
 
 /// Maximum number of things that are listed.
 const MAX_LISTED: usize = 32;
 
 /// Applies the receivers' checks to the containers and names of hosts.
-pub(crate) struct Refusals<'a> {
-    parts: &'a Parts,
-    authority: &'a Authority,
+pub(crate) struct RefusalCollector<'a> {
+    parts: &'a GossipParts,
+    authority: &'a NameAuthority,
     /// Refusals by command and subject.
-    found: BTreeMap<(Option<String>, String), Refused>,
+    found: BTreeMap<(Option<String>, String), RefusedResource>,
 }
 
-impl<'a> Refusals<'a> {
+impl<'a> RefusalCollector<'a> {
     /// Returns what the other hosts refuse from this one.
-    pub(crate) fn of_this_host(parts: &'a Parts, authority: &'a Authority) -> Vec<Refused> {
+    pub(crate) fn of_this_host(
+        parts: &'a GossipParts,
+        authority: &'a NameAuthority,
+    ) -> Vec<RefusedResource> {
         Self::list(parts, authority, false)
     }
 
     /// Returns the same for all hosts, as far as they have published it.
-    pub(crate) fn of_all_hosts(parts: &'a Parts, authority: &'a Authority) -> Vec<Refused> {
+    pub(crate) fn of_all_hosts(
+        parts: &'a GossipParts,
+        authority: &'a NameAuthority,
+    ) -> Vec<RefusedResource> {
         Self::list(parts, authority, true)
     }
 
-    fn list(parts: &'a Parts, authority: &'a Authority, has_others: bool) -> Vec<Refused> {
+    fn list(
+        parts: &'a GossipParts,
+        authority: &'a NameAuthority,
+        has_others: bool,
+    ) -> Vec<RefusedResource> {
         let members = &authority.members;
         let Some(own) = members.credentials().own().filter(|own| own.is_member()) else {
             return Vec::new();
@@ -65,14 +76,14 @@ impl<'a> Refusals<'a> {
 
     fn add(
         &mut self,
-        host: &Host,
+        host: &RosterHost,
         what: String,
-        refusal: &Refusal,
+        refusal: &NameRefusal,
         addresses: &[IpAddr],
-    ) -> &mut Refused {
+    ) -> &mut RefusedResource {
         let command = remedy(host, refusal);
         let entry = self.found.entry((command.clone(), what.clone()));
-        let refused = entry.or_insert(Refused {
+        let refused = entry.or_insert(RefusedResource {
             command,
             what,
             name: None,
@@ -82,7 +93,7 @@ impl<'a> Refusals<'a> {
         refused
     }
 
-    fn check_ports(&mut self, own: &Host) {
+    fn check_ports(&mut self, own: &RosterHost) {
         for (_, port) in self.parts.policy.ports().iter() {
             self.check_container(own, port.workload(), &port.addresses());
             for prefix in port.further_sources() {
@@ -90,7 +101,7 @@ impl<'a> Refusals<'a> {
                     self.add(
                         own,
                         format!("packets from {prefix}"),
-                        &Refusal::Address(*prefix),
+                        &NameRefusal::Address(*prefix),
                         &port.addresses(),
                     );
                 }
@@ -98,13 +109,18 @@ impl<'a> Refusals<'a> {
         }
     }
 
-    fn check_container(&mut self, host: &Host, workload: Option<&Workload>, addresses: &[IpAddr]) {
+    fn check_container(
+        &mut self,
+        host: &RosterHost,
+        workload: Option<&Workload>,
+        addresses: &[IpAddr],
+    ) {
         let project = workload.map(|workload| &workload.namespace);
         if let Some(project) = project.filter(|project| !host.may_run(project)) {
             self.add(
                 host,
                 format!("the labels of the project {project}"),
-                &Refusal::Project(project.clone()),
+                &NameRefusal::Project(project.clone()),
                 addresses,
             );
         }
@@ -121,20 +137,26 @@ impl<'a> Refusals<'a> {
                 .and_then(|registry| registry.table().at(address));
             let network = entry.map(|entry| entry.network.name.to_string());
             let foreign = network.filter(|network| !host.may_use_network(network));
-            let refusal = foreign.map_or(Refusal::Address(address.into()), Refusal::Network);
+            let refusal =
+                foreign.map_or(NameRefusal::Address(address.into()), NameRefusal::Network);
             self.add(host, format!("the address {address}"), &refusal, &[address]);
         }
     }
 
-    fn check_names(&mut self, host: &Host) {
+    fn check_names(&mut self, host: &RosterHost) {
         let tables = self.parts.names.iter();
         for (id, refusal) in
             tables.flat_map(|table| table.names().refused(self.authority, host.name))
         {
             let name = id.hostname().trim_end_matches('.');
-            // A scope for the project `default` would let the host take the name of any container there.
-            let is_of_host = id.container() == EXPOSE && matches!(refusal, Refusal::Project(_));
-            let refusal = if is_of_host { Refusal::Never } else { refusal };
+            // A scope for the project `default` would let the host take the name of any container
+            // there.
+            let is_of_host = id.container() == EXPOSE && matches!(refusal, NameRefusal::Project(_));
+            let refusal = if is_of_host {
+                NameRefusal::Never
+            } else {
+                refusal
+            };
 
             let refused = self.add(host, format!("the name {name}"), &refusal, &[id.ip()]);
             refused.name = Some(name.to_owned());

@@ -1,7 +1,9 @@
-//! Commands about host keys: `init` on a running cluster, `invite`, `scope`, `grant`, `revoke`, `lock` and `recover`.
+//! Commands about host keys: `init` on a running cluster, `invite`, `scope`, `grant`, `revoke`,
+//! `lock` and `recover`.
 //!
-//! `Trust::execute` carries out a `TrustRequest`. Most commands check that this host is an admin, sign a statement and add it to the
-//! roster, from where gossip spreads it. Errors are texts for the user.
+//! `HostTrust::execute` carries out a `TrustRequest`. Most commands check that this host is an
+//! admin, sign a statement and add it to the roster, from where gossip spreads it. Errors are texts
+//! for the user.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,17 +14,18 @@ use weave_api_types::v1::cluster::{
 };
 use weave_ipam::delegations::Delegations;
 use weave_membership::lease::MIN_ABSENCE;
-use weave_membership::roster::revocation::Proof;
+use weave_membership::roster::revocation::RevocationProof;
 use weave_membership::roster::token::Invitation;
 use weave_membership::roster::{
-    Credentials, Fingerprint, Host, PublicKey, Purpose, Role, Roster, SecretKey, Statement,
+    Credentials, Fingerprint, HostRole, PublicKey, Roster, RosterHost, RosterStatement, SecretKey,
+    SignaturePurpose,
 };
 use weave_mesh::core::Mesh;
-use weave_policy::records::Records;
+use weave_policy::records::PolicyRecords;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
-use super::{HostKey, Trust, grants};
+use super::{HostKey, HostTrust, grants};
 use crate::Reply;
 
 const NO_KEYS: &str = "this cluster has no host keys: see 'weave init --help'";
@@ -57,7 +60,8 @@ pub enum TrustRequest {
     Invitations,
     /// Withdraws the token whose ID begins like this.
     Withdraw(String),
-    /// Revokes the host with this nickname, peer name or beginning of its key. The recovery key signs if it is given.
+    /// Revokes the host with this nickname, peer name or beginning of its key. The recovery key
+    /// signs if it is given.
     Revoke {
         host: String,
         recovery: Option<SecretKey>,
@@ -73,13 +77,13 @@ pub enum TrustRequest {
 }
 
 /// State of the other parts that the commands read.
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct TrustContext<'a> {
     /// Unix seconds.
     pub(crate) now: i64,
     pub(crate) mesh: &'a Mesh,
     /// Peers that own address space.
     pub(crate) owners: BTreeSet<PeerName>,
-    pub(crate) policies: &'a Records,
+    pub(crate) policies: &'a PolicyRecords,
     pub(crate) networks: Arc<Networks>,
     /// `None` if address allocation is disabled.
     pub(crate) delegations: Option<&'a Delegations>,
@@ -87,9 +91,10 @@ pub(crate) struct Surroundings<'a> {
 
 /// Returns the key of the host that a user means: a member, or else a revoked host.
 ///
-/// A host chooses its nickname, and can announce another one than the roster has. So it can copy the name of a victim, or the
-/// beginning of its key. A text that fits several members in any way therefore means none.
-/// Nor does one that fits several revoked hosts, as each revocation has its own confirmations.
+/// A host chooses its nickname, and can announce another one than the roster has. So it can copy
+/// the name of a victim, or the beginning of its key. A text that fits several members in any way
+/// therefore means none. Nor does one that fits several revoked hosts, as each revocation has its
+/// own confirmations.
 fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     if let Some(key) = text
         .parse()
@@ -106,7 +111,7 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
                 .is_some_and(|peer| peer.nickname == text)
     });
     let (revoked, members): (Vec<_>, Vec<_>) =
-        fitting.partition(|(_, host)| host.role == Role::Revoked);
+        fitting.partition(|(_, host)| host.role == HostRole::Revoked);
     let found = if members.is_empty() { revoked } else { members };
 
     match found.as_slice() {
@@ -130,15 +135,16 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     }
 }
 
-/// Returns whether a text is a host's nickname in the roster, its peer name, or the beginning of its key.
-fn is_called_in_roster(key: &PublicKey, host: &Host, text: &str) -> bool {
+/// Returns whether a text is a host's nickname in the roster, its peer name, or the beginning of
+/// its key.
+fn is_called_in_roster(key: &PublicKey, host: &RosterHost, text: &str) -> bool {
     let is_key = text.len() >= 8 && key.to_string().starts_with(text);
     is_key || host.nickname == text || host.name.to_string() == text
 }
 
 /// Returns the line for a host in the list of those that an ambiguous name may mean.
-fn describe_candidate(mesh: &Mesh, key: &PublicKey, host: &Host) -> String {
-    let state = if host.role == Role::Revoked {
+fn describe_candidate(mesh: &Mesh, key: &PublicKey, host: &RosterHost) -> String {
+    let state = if host.role == HostRole::Revoked {
         "revoked"
     } else if mesh.peer(host.name).is_some() {
         "up"
@@ -190,12 +196,13 @@ fn check_absence(absence: Option<u32>, is_admin: bool) -> Result<(), String> {
     }
 }
 
-/// Checks that a host cannot shed a change of its scope by joining again, as far as this admin can tell.
+/// Checks that a host cannot shed a change of its scope by joining again, as far as this admin can
+/// tell.
 fn check_cannot_rejoin(
-    around: &Surroundings<'_>,
+    around: &TrustContext<'_>,
     ours: &Credentials,
     key: PublicKey,
-    host: &Host,
+    host: &RosterHost,
 ) -> Result<(), String> {
     let nickname = &host.nickname;
     if let Some(Invitation { id, .. }) = valid_tokens_of(around, ours, key).next() {
@@ -215,7 +222,7 @@ fn check_cannot_rejoin(
 
 /// Returns this admin's tokens with which a host has joined, and which still admit hosts.
 fn valid_tokens_of<'a>(
-    around: &Surroundings<'_>,
+    around: &TrustContext<'_>,
     ours: &'a Credentials,
     key: PublicKey,
 ) -> impl Iterator<Item = &'a Invitation> + use<'a> {
@@ -253,7 +260,7 @@ fn describe_invitation(
 }
 
 /// Returns the nicknames of the members that cannot hear of a change.
-fn unreachable(around: &Surroundings<'_>, roster: &Roster) -> Vec<String> {
+fn unreachable(around: &TrustContext<'_>, roster: &Roster) -> Vec<String> {
     roster
         .hosts()
         .values()
@@ -262,11 +269,11 @@ fn unreachable(around: &Surroundings<'_>, roster: &Roster) -> Vec<String> {
         .collect()
 }
 
-impl Trust {
+impl HostTrust {
     /// Executes a request.
     pub(crate) fn execute(
         &mut self,
-        around: &Surroundings<'_>,
+        around: &TrustContext<'_>,
         request: TrustRequest,
     ) -> Result<Reply, String> {
         match &request {
@@ -349,8 +356,8 @@ impl Trust {
             }
             TrustRequest::Recover(recovery) => {
                 check_recovery(&ours.roster, &recovery)?;
-                let admission = Statement::admit_admin(ours.key.public(), self.own.clone());
-                self.add(&[recovery.sign(Purpose::Roster, &admission)]);
+                let admission = RosterStatement::admit_admin(ours.key.public(), self.own.clone());
+                self.add(&[recovery.sign(SignaturePurpose::Roster, &admission)]);
                 let nickname = self.own.nickname.clone();
                 Ok(Recovered { nickname }.into())
             }
@@ -378,7 +385,7 @@ impl Trust {
 
     fn revoke(
         &mut self,
-        around: &Surroundings<'_>,
+        around: &TrustContext<'_>,
         ours: &Credentials,
         text: &str,
         recovery: Option<&SecretKey>,
@@ -393,7 +400,7 @@ impl Trust {
             return Err("a host cannot revoke itself: run this on another admin".to_owned());
         }
 
-        let changed = host.role != Role::Revoked || recovery.is_some();
+        let changed = host.role != HostRole::Revoked || recovery.is_some();
         if changed {
             let mut keeps = around.policies.signed_by(key);
             keeps.extend(
@@ -409,7 +416,7 @@ impl Trust {
             });
             self.add(&[recovery
                 .unwrap_or(&ours.key)
-                .sign(Purpose::Roster, &revocation)]);
+                .sign(SignaturePurpose::Roster, &revocation)]);
         }
 
         let after = self.roster().ok_or(NO_KEYS)?;
@@ -439,7 +446,7 @@ impl Trust {
 
     fn grant(
         &mut self,
-        around: &Surroundings<'_>,
+        around: &TrustContext<'_>,
         ours: &Credentials,
         change: &ChangeGrants,
     ) -> Result<Reply, String> {
@@ -451,7 +458,7 @@ impl Trust {
             .ok_or_else(|| format!("{} is no longer a member", change.host))?;
 
         let new = grants::changed(host.grants.clone(), change)?;
-        if host.role == Role::Admin
+        if host.role == HostRole::Admin
             && change
                 .projects
                 .as_ref()
@@ -466,7 +473,7 @@ impl Trust {
             check_cannot_rejoin(around, ours, key, host)?;
         }
 
-        let changed = Host {
+        let changed = RosterHost {
             grants: new.clone(),
             ..host.clone()
         };
@@ -480,7 +487,7 @@ impl Trust {
                 .filter(|network| !changed.may_use_network(network))
                 .collect(),
             nickname: host.nickname.clone(),
-            projects: if host.role == Role::Admin {
+            projects: if host.role == HostRole::Admin {
                 Vec::new()
             } else {
                 new.projects.iter().cloned().collect()
@@ -497,7 +504,7 @@ impl Trust {
 
     fn apply(&mut self, text: &str) -> Result<Reply, String> {
         self.credentials().ok_or(NO_KEYS)?;
-        let proof = Proof::decode(text).map_err(|error| error.to_string())?;
+        let proof = RevocationProof::decode(text).map_err(|error| error.to_string())?;
         let changed = self.add(&proof.lines);
         let Some(roster) = self.roster().filter(|roster| roster.enforces(proof.digest)) else {
             return Err(
@@ -517,7 +524,7 @@ impl Trust {
 
     fn lock(
         &mut self,
-        around: &Surroundings<'_>,
+        around: &TrustContext<'_>,
         ours: &Credentials,
         force: bool,
     ) -> Result<Reply, String> {
@@ -540,7 +547,7 @@ impl Trust {
         }
 
         let keeps = around.policies.unauthorised(&ours.roster);
-        self.sign(&Statement::Lock { keeps })
+        self.sign(&RosterStatement::Lock { keeps })
             .then_some(())
             .ok_or(FULL)?;
         Ok(Locked {
@@ -550,8 +557,9 @@ impl Trust {
         .into())
     }
 
-    /// Returns the peers that take part in the cluster, or own addresses in it, and have no key in the roster.
-    pub(super) fn not_enrolled(&self, around: &Surroundings<'_>) -> BTreeSet<PeerName> {
+    /// Returns the peers that take part in the cluster, or own addresses in it, and have no key in
+    /// the roster.
+    pub(super) fn not_enrolled(&self, around: &TrustContext<'_>) -> BTreeSet<PeerName> {
         let Some(ours) = self.credentials() else {
             return BTreeSet::new();
         };
@@ -621,12 +629,15 @@ mod tests {
             name: PeerName::from_u64(number).unwrap(),
             nickname: nickname.to_owned(),
         };
-        let add = |roster: Roster, statement: Statement| {
-            let line = recovery.sign(Purpose::Roster, &statement);
+        let add = |roster: Roster, statement: RosterStatement| {
+            let line = recovery.sign(SignaturePurpose::Roster, &statement);
             roster.with([line.as_str()].into_iter()).unwrap()
         };
         let admit = |roster, key: &SecretKey| {
-            add(roster, Statement::admit_member(key.public(), host(3, "db")))
+            add(
+                roster,
+                RosterStatement::admit_member(key.public(), host(3, "db")),
+            )
         };
         let revoke = |roster: Roster, key: &SecretKey| {
             let revocation = roster.revocation(key.public(), BTreeSet::new(), |_| true);
@@ -661,8 +672,8 @@ mod tests {
             };
             let roster =
                 Roster::create(&recovery, (victim.public(), host(victim_name, "db"))).unwrap();
-            let admission = Statement::admit_member(attacker.public(), host(name, joined_as));
-            let line = recovery.sign(Purpose::Roster, &admission);
+            let admission = RosterStatement::admit_member(attacker.public(), host(name, joined_as));
+            let line = recovery.sign(SignaturePurpose::Roster, &admission);
             let roster = roster.with([line.as_str()].into_iter()).unwrap();
             find(&roster, &mesh_of(name, announced), text).ok()
         };

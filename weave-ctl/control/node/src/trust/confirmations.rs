@@ -7,10 +7,10 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
-use weave_membership::roster::{Digest, PublicKey, Purpose};
+use weave_membership::roster::{Digest, PublicKey, SignaturePurpose};
 use weave_mesh::channel::ChannelContext;
 
-use super::Trust;
+use super::HostTrust;
 
 /// Number of revocations whose confirmations are kept.
 const MAX_REVOCATIONS: usize = 16;
@@ -18,22 +18,24 @@ const MAX_REVOCATIONS: usize = 16;
 /// Message about the revocation with this digest. The sender signs it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
-pub(super) enum Message {
+pub(super) enum ConfirmationMessage {
     Ask { revocation: Digest },
     Confirm { revocation: Digest },
 }
 
-/// The revocations about which this host has asked last, oldest first, each with the keys that have confirmed it.
+/// The revocations about which this host has asked last, oldest first, each with the keys that have
+/// confirmed it.
 #[derive(Default)]
-pub(super) struct Confirmations(VecDeque<(Digest, BTreeSet<PublicKey>)>);
+pub(super) struct RevocationConfirmations(VecDeque<(Digest, BTreeSet<PublicKey>)>);
 
-impl Confirmations {
+impl RevocationConfirmations {
     fn of(&mut self, revocation: Digest) -> Option<&mut BTreeSet<PublicKey>> {
         let found = self.0.iter_mut().find(|(digest, _)| *digest == revocation);
         found.map(|(_, keys)| keys)
     }
 
-    /// Returns the keys that have confirmed a revocation, and accepts further confirmations of it from now on.
+    /// Returns the keys that have confirmed a revocation, and accepts further confirmations of it
+    /// from now on.
     fn collect(&mut self, revocation: Digest) -> BTreeSet<PublicKey> {
         if let Some(keys) = self.of(revocation) {
             return keys.clone();
@@ -47,9 +49,9 @@ impl Confirmations {
     }
 }
 
-impl Trust {
-    /// Asks the other members that have not confirmed the revocation of a key. Returns their nicknames; `None` if the key is
-    /// not revoked.
+impl HostTrust {
+    /// Asks the other members that have not confirmed the revocation of a key. Returns their
+    /// nicknames; `None` if the key is not revoked.
     pub(crate) fn ask_for_confirmations(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -58,9 +60,10 @@ impl Trust {
         let ours = self.credentials()?.clone();
         let revocation = ours.roster.proof_of_revocation(key)?.digest;
         let confirmed = self.confirmations.collect(revocation);
-        let question = ours
-            .key
-            .sign(Purpose::Confirmation, &Message::Ask { revocation });
+        let question = ours.key.sign(
+            SignaturePurpose::Confirmation,
+            &ConfirmationMessage::Ask { revocation },
+        );
 
         let mut unconfirmed = Vec::new();
         for (key, host) in ours.roster.hosts() {
@@ -79,7 +82,7 @@ impl Trust {
         &mut self,
         out: &mut dyn ChannelContext,
         signer: PublicKey,
-        message: Message,
+        message: ConfirmationMessage,
     ) {
         let Some(ours) = self.credentials().cloned() else {
             return;
@@ -89,15 +92,16 @@ impl Trust {
         };
 
         match message {
-            Message::Ask { revocation } => {
+            ConfirmationMessage::Ask { revocation } => {
                 if self.is_on_disk && ours.roster.enforces(revocation) {
-                    let answer = ours
-                        .key
-                        .sign(Purpose::Confirmation, &Message::Confirm { revocation });
+                    let answer = ours.key.sign(
+                        SignaturePurpose::Confirmation,
+                        &ConfirmationMessage::Confirm { revocation },
+                    );
                     let _ = out.unicast(sender.name, answer.into());
                 }
             }
-            Message::Confirm { revocation } => {
+            ConfirmationMessage::Confirm { revocation } => {
                 if let Some(keys) = self.confirmations.of(revocation) {
                     keys.insert(signer);
                 }

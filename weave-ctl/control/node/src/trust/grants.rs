@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use weave_api_types::v1::cluster::{self, ChangeGrants};
-use weave_membership::roster::{Grants, Host};
-use weave_names::authority::Refusal;
+use weave_membership::roster::{Grants, RosterHost};
+use weave_names::authority::NameRefusal;
 use weave_types::address::IpNetwork;
 use weave_types::hostname::Hostname;
 use weave_types::network::NetworkName;
@@ -12,7 +12,8 @@ use weave_types::network::NetworkName;
 /// Maximum number of projects, and of grants of each kind, of one host.
 const MAX_EACH: usize = 32;
 
-/// Returns the scope and grants of hosts that are limited to these projects, and may use these further networks.
+/// Returns the scope and grants of hosts that are limited to these projects, and may use these
+/// further networks.
 pub(crate) fn scope(projects: &[String], networks: &[String]) -> Result<Grants, String> {
     let change = ChangeGrants {
         projects: Some(projects.to_vec()),
@@ -129,14 +130,14 @@ pub(super) fn describe(grants: &Grants) -> cluster::Grants {
 }
 
 /// Returns the command with which an admin ends a refusal; `None` if there is none.
-pub(crate) fn remedy(host: &Host, refusal: &Refusal) -> Option<String> {
+pub(crate) fn remedy(host: &RosterHost, refusal: &NameRefusal) -> Option<String> {
     let name = &host.nickname;
     Some(match refusal {
-        Refusal::Address(address) => format!("weave grant {name} --address {address}"),
-        Refusal::Domain(domain) => format!("weave grant {name} --domain {domain}"),
-        Refusal::Network(network) => format!("weave grant {name} --network {network}"),
-        Refusal::Project(project) => format!("weave scope {name} --add {project}"),
-        Refusal::Never => return None,
+        NameRefusal::Address(address) => format!("weave grant {name} --address {address}"),
+        NameRefusal::Domain(domain) => format!("weave grant {name} --domain {domain}"),
+        NameRefusal::Network(network) => format!("weave grant {name} --network {network}"),
+        NameRefusal::Project(project) => format!("weave scope {name} --add {project}"),
+        NameRefusal::Never => return None,
     })
 }
 

@@ -4,27 +4,27 @@ use std::time::Duration;
 
 use weave_api_types::hosts::{self, Cluster, Host, LeaseStatus};
 use weave_api_types::v1::cluster::Grants;
-use weave_membership::roster::{Refusal, Role};
+use weave_membership::roster::{AdmissionRefusal, HostRole};
 use weave_types::name::PeerName;
 
-use super::commands::{Surroundings, report_name};
-use super::{Trust, grants};
+use super::commands::{TrustContext, report_name};
+use super::{HostTrust, grants};
 
 const CLONE: &str = "this host is a clone: another one has its key, and was there first. Run 'weave reset', and 'weave join' with a new token";
 
-impl Trust {
+impl HostTrust {
     /// Returns the reason why this host takes no part in its cluster, with the remedy.
     pub(crate) fn shut_out(&self) -> Option<String> {
         match self.credentials()?.own()?.role {
-            Role::Revoked => Some(Refusal::Revoked.to_string()),
-            Role::Void => Some("the admin who invited this host was revoked: run 'weave reset', and 'weave join' with a new token".to_owned()),
-            Role::Member | Role::Admin => self.is_clone.then(|| CLONE.to_owned()),
+            HostRole::Revoked => Some(AdmissionRefusal::Revoked.to_string()),
+            HostRole::Void => Some("the admin who invited this host was revoked: run 'weave reset', and 'weave join' with a new token".to_owned()),
+            HostRole::Member | HostRole::Admin => self.is_clone.then(|| CLONE.to_owned()),
         }
     }
 
     pub(crate) fn report(
         &self,
-        around: &Surroundings<'_>,
+        around: &TrustContext<'_>,
         lease_left: Duration,
     ) -> Option<Cluster> {
         let ours = self.credentials()?;
@@ -32,11 +32,11 @@ impl Trust {
 
         let admitted = roster.hosts().iter().map(|(key, host)| {
             let role = match host.role {
-                Role::Admin => hosts::Role::Admin,
-                Role::Member if host.lease.is_some() => hosts::Role::Ephemeral,
-                Role::Member => hosts::Role::Member,
-                Role::Revoked => hosts::Role::Revoked,
-                Role::Void => hosts::Role::Void,
+                HostRole::Admin => hosts::Role::Admin,
+                HostRole::Member if host.lease.is_some() => hosts::Role::Ephemeral,
+                HostRole::Member => hosts::Role::Member,
+                HostRole::Revoked => hosts::Role::Revoked,
+                HostRole::Void => hosts::Role::Void,
             };
             let nickname = host.nickname.clone();
             let lease = if host.is_member() { host.lease } else { None };
@@ -98,7 +98,7 @@ impl Trust {
 
 /// Returns a host's row of the report, without its lease and grants.
 fn host_row(
-    around: &Surroundings<'_>,
+    around: &TrustContext<'_>,
     nick_name: String,
     name: PeerName,
     key: String,

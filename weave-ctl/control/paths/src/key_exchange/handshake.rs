@@ -1,7 +1,9 @@
-//! One TLS handshake: authentication by host key or password, and the derivation of a session's keys (wire.md 14.2).
+//! One TLS handshake: authentication by host key or password, and the derivation of a session's
+//! keys (wire.md 14.2).
 //!
-//! A `Handshake` wraps one end of a rustls connection. Inside TLS each end sends one `Greeting`, with its parameters and its proofs
-//! of the password. The session's keys come from the TLS exporter.
+//! A `ExchangeHandshake` wraps one end of a rustls connection. Inside TLS each end sends one
+//! `ExchangeGreeting`, with its parameters and its proofs of the password. The session's keys come
+//! from the TLS exporter.
 
 use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
@@ -17,7 +19,7 @@ use weave_membership::tls;
 use weave_mesh::crypto::{Password, SessionKey};
 use weave_types::name::PeerName;
 
-use super::{Agreement, Credentials, Parameters};
+use super::{ExchangeCredentials, KeyAgreement, SessionParameters};
 use crate::mtu::MIN_MTU;
 
 /// Maximum length of the records of a flight in Base64, in bytes.
@@ -25,7 +27,7 @@ pub(super) const MAX_RECORDS: usize = 2048;
 
 /// Reason why an attempt has ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum KeyExchangeFailure {
     #[error(transparent)]
     Tls(#[from] rustls::Error),
     #[error(transparent)]
@@ -40,23 +42,23 @@ pub(super) enum Failure {
 
 /// The two ends of an exchange.
 #[derive(Clone, Copy)]
-pub(super) struct Names {
+pub(super) struct ExchangeNames {
     pub(super) own: PeerName,
     pub(super) peer: PeerName,
 }
 
 /// The only message of each end inside TLS, as JSON.
 #[derive(Serialize, Deserialize)]
-struct Greeting {
+struct ExchangeGreeting {
     from: PeerName,
     to: PeerName,
-    parameters: Parameters,
+    parameters: SessionParameters,
     /// Whether the sender's roster has the receiver's key, so that it needs no proof of a password.
     knows_key: bool,
     proofs: Vec<Hex<32>>,
 }
 
-impl Credentials {
+impl ExchangeCredentials {
     /// Returns the key of the host or node, or else a throw-away key.
     fn key(&self) -> SecretKey {
         self.host
@@ -75,7 +77,8 @@ impl Credentials {
     }
 }
 
-/// Returns the crypto provider, limited to X25519. That is the cheapest group, and a single one never needs a further round trip.
+/// Returns the crypto provider, limited to X25519. That is the cheapest group, and a single one
+/// never needs a further round trip.
 fn provider() -> CryptoProvider {
     let mut provider = tls::provider();
     provider
@@ -84,19 +87,20 @@ fn provider() -> CryptoProvider {
     provider
 }
 
-/// One end of a handshake. Its methods take and return the records of flights, and leave secrets on the stack.
-pub(super) struct Handshake {
-    names: Names,
+/// One end of a handshake. Its methods take and return the records of flights, and leave secrets on
+/// the stack.
+pub(super) struct ExchangeHandshake {
+    names: ExchangeNames,
     /// On the heap, because each move would leave a copy of its secrets behind.
     tls: Box<Connection>,
 }
 
-impl Handshake {
+impl ExchangeHandshake {
     /// Begins as the initiator. Returns `hello`.
     pub(super) fn initiate(
-        names: Names,
-        credentials: &Credentials,
-    ) -> Result<(Self, String), Failure> {
+        names: ExchangeNames,
+        credentials: &ExchangeCredentials,
+    ) -> Result<(Self, String), KeyExchangeFailure> {
         let config = tls::client_config(&credentials.key(), provider())?;
         // TLS sends no server name that is an address.
         let client = ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?;
@@ -111,10 +115,10 @@ impl Handshake {
 
     /// Begins as the responder. Returns `reply`.
     pub(super) fn respond(
-        names: Names,
-        credentials: &Credentials,
+        names: ExchangeNames,
+        credentials: &ExchangeCredentials,
         hello: &str,
-    ) -> Result<(Self, String), Failure> {
+    ) -> Result<(Self, String), KeyExchangeFailure> {
         let config = tls::server_config(&credentials.key(), provider())?;
         let server = ServerConnection::new(Arc::new(config))?;
         let mut handshake = Self {
@@ -130,21 +134,22 @@ impl Handshake {
     /// Returns the initiator's `proof`.
     pub(super) fn prove(
         &mut self,
-        credentials: &Credentials,
-        ours: Parameters,
+        credentials: &ExchangeCredentials,
+        ours: SessionParameters,
         reply: &str,
-    ) -> Result<String, Failure> {
+    ) -> Result<String, KeyExchangeFailure> {
         self.receive(reply)?;
         self.greet(credentials, ours, credentials.passwords())
     }
 
-    /// Authenticates the initiator. Returns `accept`, which proves no password that the initiator has not proved.
+    /// Authenticates the initiator. Returns `accept`, which proves no password that the initiator
+    /// has not proved.
     pub(super) fn accept(
         &mut self,
-        credentials: &Credentials,
-        ours: Parameters,
+        credentials: &ExchangeCredentials,
+        ours: SessionParameters,
         proof: &str,
-    ) -> Result<(Agreement, String), Failure> {
+    ) -> Result<(KeyAgreement, String), KeyExchangeFailure> {
         let (theirs, password) = self.authenticate(credentials, proof)?;
         let accept = self.greet(credentials, ours, password.into_iter())?;
         Ok((self.agreement(theirs)?, accept))
@@ -153,25 +158,25 @@ impl Handshake {
     /// Authenticates the responder.
     pub(super) fn finish(
         &mut self,
-        credentials: &Credentials,
+        credentials: &ExchangeCredentials,
         accept: &str,
-    ) -> Result<Agreement, Failure> {
+    ) -> Result<KeyAgreement, KeyExchangeFailure> {
         let (theirs, _) = self.authenticate(credentials, accept)?;
         self.agreement(theirs)
     }
 
     /// Passes records to TLS. Returns their application data.
-    fn receive(&mut self, records: &str) -> Result<Vec<u8>, Failure> {
+    fn receive(&mut self, records: &str) -> Result<Vec<u8>, KeyExchangeFailure> {
         if records.len() > MAX_RECORDS {
-            return Err(Failure::Invalid);
+            return Err(KeyExchangeFailure::Invalid);
         }
 
         let records = BASE64
             .decode(records.as_bytes())
-            .map_err(|_| Failure::Invalid)?;
+            .map_err(|_| KeyExchangeFailure::Invalid)?;
         // The TLS buffer is larger than any flight, so one read must consume all records.
         if self.tls.read_tls(&mut records.as_slice())? != records.len() {
-            return Err(Failure::Invalid);
+            return Err(KeyExchangeFailure::Invalid);
         }
 
         let state = self.tls.process_new_packets()?;
@@ -180,7 +185,7 @@ impl Handshake {
         Ok(data)
     }
 
-    fn take_records(&mut self) -> Result<String, Failure> {
+    fn take_records(&mut self) -> Result<String, KeyExchangeFailure> {
         let mut records = Vec::<u8>::new();
         while self.tls.wants_write() {
             self.tls.write_tls(&mut records)?;
@@ -189,7 +194,7 @@ impl Handshake {
     }
 
     /// Returns whether the peer has presented the key of the member with its name.
-    fn knows_key(&self, credentials: &Credentials) -> bool {
+    fn knows_key(&self, credentials: &ExchangeCredentials) -> bool {
         let both = credentials.host.as_ref().zip(tls::peer_key(&self.tls));
         let member = both.and_then(|(host, key)| host.roster.member(key));
         member.is_some_and(|member| member.name == self.names.peer)
@@ -197,13 +202,13 @@ impl Handshake {
 
     fn greet<'a>(
         &mut self,
-        credentials: &Credentials,
-        parameters: Parameters,
+        credentials: &ExchangeCredentials,
+        parameters: SessionParameters,
         passwords: impl Iterator<Item = &'a Password>,
-    ) -> Result<String, Failure> {
-        let Names { own, peer } = self.names;
+    ) -> Result<String, KeyExchangeFailure> {
+        let ExchangeNames { own, peer } = self.names;
         let binding: [u8; 32] = self.export("password", [own, peer])?;
-        let greeting = Greeting {
+        let greeting = ExchangeGreeting {
             from: own,
             to: peer,
             parameters,
@@ -221,17 +226,18 @@ impl Handshake {
     /// Checks the peer's greeting. Returns its parameters, and the password that it has proved.
     fn authenticate<'a>(
         &mut self,
-        credentials: &'a Credentials,
+        credentials: &'a ExchangeCredentials,
         records: &str,
-    ) -> Result<(Parameters, Option<&'a Password>), Failure> {
-        let Names { own, peer } = self.names;
+    ) -> Result<(SessionParameters, Option<&'a Password>), KeyExchangeFailure> {
+        let ExchangeNames { own, peer } = self.names;
         let text = self.receive(records)?;
-        let greeting: Greeting = serde_json::from_slice(&text).map_err(|_| Failure::Invalid)?;
+        let greeting: ExchangeGreeting =
+            serde_json::from_slice(&text).map_err(|_| KeyExchangeFailure::Invalid)?;
 
         // With equal names, a proof could be reflected.
         let has_names = greeting.from == peer && greeting.to == own && own != peer;
         if !has_names || greeting.proofs.len() > 2 || u32::from(greeting.parameters.mtu) < MIN_MTU {
-            return Err(Failure::Invalid);
+            return Err(KeyExchangeFailure::Invalid);
         }
 
         // A binding is tried only once, so the time of the comparison gives nothing away.
@@ -242,27 +248,29 @@ impl Handshake {
                 .contains(&exchange_proof(password, &binding))
         });
 
-        // Keys count only if both ends know them: a responder must not agree to what the initiator will refuse.
+        // Keys count only if both ends know them: a responder must not agree to what the initiator
+        // will refuse.
         let has_keys = greeting.knows_key && self.knows_key(credentials);
         if password.is_none() && !has_keys {
-            return Err(Failure::Unauthenticated);
+            return Err(KeyExchangeFailure::Unauthenticated);
         }
 
         if let Some(nodes) = &credentials.nodes
             && !nodes.allows_session(peer, tls::peer_key(&self.tls))
         {
-            return Err(Failure::NoNode);
+            return Err(KeyExchangeFailure::NoNode);
         }
 
         Ok((greeting.parameters, password))
     }
 
-    /// Derives bytes that are bound to this handshake, and to the names in this order (RFC 8446 section 7.5).
+    /// Derives bytes that are bound to this handshake, and to the names in this order (RFC 8446
+    /// section 7.5).
     fn export<const N: usize>(
         &self,
         purpose: &str,
         names: [PeerName; 2],
-    ) -> Result<[u8; N], Failure> {
+    ) -> Result<[u8; N], KeyExchangeFailure> {
         let label = format!("EXPORTER-weave-{purpose}");
         let context = names.map(PeerName::to_bytes);
         Ok(self.tls.export_keying_material(
@@ -272,15 +280,15 @@ impl Handshake {
         )?)
     }
 
-    fn session_id(&self, from: PeerName, to: PeerName) -> Result<PeerName, Failure> {
+    fn session_id(&self, from: PeerName, to: PeerName) -> Result<PeerName, KeyExchangeFailure> {
         let mut id: [u8; 6] = self.export("session", [from, to])?;
         // No session ID may look like ESP.
         id[0] &= 0x7f;
-        PeerName::from_bytes(&id).ok_or(Failure::Invalid)
+        PeerName::from_bytes(&id).ok_or(KeyExchangeFailure::Invalid)
     }
 
-    fn agreement(&self, theirs: Parameters) -> Result<Agreement, Failure> {
-        let Names { own, peer } = self.names;
+    fn agreement(&self, theirs: SessionParameters) -> Result<KeyAgreement, KeyExchangeFailure> {
+        let ExchangeNames { own, peer } = self.names;
         let is_initiator = matches!(*self.tls, Connection::Client(_));
         let names = if is_initiator {
             [own, peer]
@@ -288,7 +296,7 @@ impl Handshake {
             [peer, own]
         };
 
-        Ok(Agreement {
+        Ok(KeyAgreement {
             is_initiator,
             theirs,
             sleeve_key: SessionKey::new(self.export("sleeve", names)?),

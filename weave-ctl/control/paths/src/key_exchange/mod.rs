@@ -1,15 +1,16 @@
-//! Key exchange between two weave peers: TLS 1.3, one flight a message, over a channel that may lose, repeat and reorder
-//! them (wire.md 14.2). No I/O. Its random bytes come from the operating system, but decide neither a step nor the length
-//! of a message, so a simulation repeats.
+//! Key exchange between two weave peers: TLS 1.3, one flight a message, over a channel that may
+//! lose, repeat and reorder them (wire.md 14.2). No I/O. Its random bytes come from the operating
+//! system, but decide neither a step nor the length of a message, so a simulation repeats.
 //!
 //! # States
-//! As the *initiator*, a host has sent `hello`, has sent `proof`, or pauses after a failure. As the *responder* it has sent
-//! `reply`. Only the host with the higher name can be both: it gives up its own attempt when the peer's has succeeded,
-//! because a `hello` may be stale.
+//! As the *initiator*, a host has sent `hello`, has sent `proof`, or pauses after a failure. As the
+//! *responder* it has sent `reply`. Only the host with the higher name can be both: it gives up its
+//! own attempt when the peer's has succeeded, because a `hello` may be stale.
 //!
 //! # Invariants
 //! - An attempt gives each end at most one agreement, the responder first.
-//! - An initiator repeats its flight, and begins again only after a failure, so slow round trips cause no livelock.
+//! - An initiator repeats its flight, and begins again only after a failure, so slow round trips
+//!   cause no livelock.
 //! - No secret outlives its attempt.
 
 mod handshake;
@@ -28,11 +29,12 @@ use weave_mesh::secrets::{fresh, with_wiped_tls_stack};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use self::handshake::{Failure, Handshake, Names};
+use self::handshake::{ExchangeHandshake, ExchangeNames, KeyExchangeFailure};
 
 /// Time after which the initiator first repeats a flight. It doubles with each repetition.
 const FIRST_RETRY: Duration = Duration::from_millis(250);
-/// Longest interval between repetitions. The responder always uses it, to learn whether the initiator is still there.
+/// Longest interval between repetitions. The responder always uses it, to learn whether the
+/// initiator is still there.
 const MAX_RETRY: Duration = Duration::from_secs(4);
 /// Time after the latest `hello` at which a responder gives up.
 const RESPONDER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,7 +43,7 @@ const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Means by which this host authenticates itself and its peers. The default accepts nobody.
 #[derive(Clone, Default)]
-pub struct Credentials {
+pub struct ExchangeCredentials {
     /// `None` once the roster is locked.
     passwords: Option<Passwords>,
     host: Option<Arc<roster::Credentials>>,
@@ -51,7 +53,7 @@ pub struct Credentials {
     nodes: Option<Arc<NodeList>>,
 }
 
-impl Credentials {
+impl ExchangeCredentials {
     /// Creates the credentials of a host from its passwords, and from its key and roster.
     #[must_use]
     pub fn new(passwords: Option<Passwords>, host: Option<Arc<roster::Credentials>>) -> Self {
@@ -66,7 +68,8 @@ impl Credentials {
         credentials
     }
 
-    /// Adds the key of a Kubernetes node, and the list that peers must be on besides knowing the password.
+    /// Adds the key of a Kubernetes node, and the list that peers must be on besides knowing the
+    /// password.
     #[must_use]
     pub fn with_nodes(self, key: SecretKey, nodes: Option<Arc<NodeList>>) -> Self {
         Self {
@@ -88,14 +91,14 @@ impl Credentials {
 pub struct Flight {
     /// Random ID, chosen by the initiator.
     attempt: Hex<8>,
-    kind: Kind,
+    kind: FlightKind,
     /// TLS records, in Base64.
     records: String,
 }
 
 impl Flight {
     /// Returns another flight of the same attempt.
-    fn next(&self, kind: Kind, records: String) -> Self {
+    fn next(&self, kind: FlightKind, records: String) -> Self {
         Self {
             attempt: self.attempt,
             kind,
@@ -103,15 +106,17 @@ impl Flight {
         }
     }
 
-    fn abort(&self) -> Vec<Step> {
-        vec![Step::Send(self.next(Kind::Abort, String::new()))]
+    fn abort(&self) -> Vec<KeyExchangeStep> {
+        vec![KeyExchangeStep::Send(
+            self.next(FlightKind::Abort, String::new()),
+        )]
     }
 }
 
 /// The four flights of an attempt in their order, and its premature end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Kind {
+enum FlightKind {
     Hello,
     Reply,
     Proof,
@@ -122,7 +127,7 @@ enum Kind {
 
 /// Properties of one end, which it sends inside TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parameters {
+pub struct SessionParameters {
     /// UID of the daemon.
     pub uid: u64,
     /// Whether the processor has instructions for AES.
@@ -136,45 +141,46 @@ pub struct Parameters {
 }
 
 /// Result of a key exchange.
-pub(crate) struct Agreement {
+pub(crate) struct KeyAgreement {
     pub(crate) is_initiator: bool,
-    pub(crate) theirs: Parameters,
+    pub(crate) theirs: SessionParameters,
     pub(crate) sleeve_key: SessionKey,
     pub(crate) esp_secret: SessionKey,
-    /// Session IDs of the packets that are sent, and of those that arrive. Their first bit is clear.
+    /// Session IDs of the packets that are sent, and of those that arrive. Their first bit is
+    /// clear.
     pub(crate) session_ids: (PeerName, PeerName),
     /// Number by which both ends know the session.
     pub(crate) tag: u32,
 }
 
 /// Action that the caller must carry out, in order.
-pub(crate) enum Step {
+pub(crate) enum KeyExchangeStep {
     Send(Flight),
-    Agreed(Agreement),
+    Agreed(KeyAgreement),
 }
 
 /// One end of a handshake in progress, with its latest flight.
-struct Attempt {
-    handshake: Handshake,
+struct HandshakeAttempt {
+    handshake: ExchangeHandshake,
     sent: Flight,
 }
 
 struct Initiator {
     /// `None` after a failure.
-    attempt: Option<Attempt>,
+    attempt: Option<HandshakeAttempt>,
     retry_at: Now,
     interval: Duration,
 }
 
 struct Responder {
-    attempt: Attempt,
+    attempt: HandshakeAttempt,
     retry_at: Now,
     expires_at: Now,
 }
 
 /// Key exchanges with one peer.
 pub(crate) struct KeyExchange {
-    names: Names,
+    names: ExchangeNames,
     initiator: Option<Initiator>,
     responder: Option<Responder>,
     /// Last flight of the latest attempt that this host has accepted, in case it gets lost.
@@ -186,7 +192,7 @@ pub(crate) struct KeyExchange {
 impl KeyExchange {
     pub(crate) fn new(own: PeerName, peer: PeerName) -> Self {
         Self {
-            names: Names { own, peer },
+            names: ExchangeNames { own, peer },
             initiator: None,
             responder: None,
             accepted: None,
@@ -194,7 +200,8 @@ impl KeyExchange {
         }
     }
 
-    /// Returns whether an exchange is in progress. One that the peer has begun may end without an agreement.
+    /// Returns whether an exchange is in progress. One that the peer has begun may end without an
+    /// agreement.
     pub(crate) fn is_running(&self) -> bool {
         self.initiator.is_some() || self.responder.is_some()
     }
@@ -212,7 +219,11 @@ impl KeyExchange {
     }
 
     /// Begins an exchange, unless one is running.
-    pub(crate) fn start(&mut self, now: Now, credentials: &Credentials) -> Vec<Step> {
+    pub(crate) fn start(
+        &mut self,
+        now: Now,
+        credentials: &ExchangeCredentials,
+    ) -> Vec<KeyExchangeStep> {
         if self.is_running() {
             return Vec::new();
         }
@@ -226,7 +237,11 @@ impl KeyExchange {
     }
 
     /// Handles expired timers.
-    pub(crate) fn tick(&mut self, now: Now, credentials: &Credentials) -> Vec<Step> {
+    pub(crate) fn tick(
+        &mut self,
+        now: Now,
+        credentials: &ExchangeCredentials,
+    ) -> Vec<KeyExchangeStep> {
         let mut steps = Vec::new();
         if let Some(initiator) = &mut self.initiator
             && initiator.retry_at <= now
@@ -242,7 +257,7 @@ impl KeyExchange {
             && responder.retry_at <= now
         {
             responder.retry_at = now + MAX_RETRY;
-            steps.push(Step::Send(responder.attempt.sent.clone()));
+            steps.push(KeyExchangeStep::Send(responder.attempt.sent.clone()));
         }
 
         steps
@@ -252,16 +267,16 @@ impl KeyExchange {
     pub(crate) fn on_flight(
         &mut self,
         now: Now,
-        credentials: &Credentials,
-        ours: Parameters,
+        credentials: &ExchangeCredentials,
+        ours: SessionParameters,
         flight: Flight,
-    ) -> Vec<Step> {
+    ) -> Vec<KeyExchangeStep> {
         let result = with_wiped_tls_stack(|| match flight.kind {
-            Kind::Hello => self.on_hello(now, credentials, &flight),
-            Kind::Reply => self.on_reply(credentials, ours, &flight),
-            Kind::Proof => self.on_proof(credentials, ours, &flight),
-            Kind::Accept => self.on_accept(credentials, &flight),
-            Kind::Abort => {
+            FlightKind::Hello => self.on_hello(now, credentials, &flight),
+            FlightKind::Reply => self.on_reply(credentials, ours, &flight),
+            FlightKind::Proof => self.on_proof(credentials, ours, &flight),
+            FlightKind::Accept => self.on_accept(credentials, &flight),
+            FlightKind::Abort => {
                 self.abandon(&flight);
                 Ok(Vec::new())
             }
@@ -278,19 +293,19 @@ impl KeyExchange {
     }
 
     /// Repeats the initiator's flight, or begins its next attempt.
-    fn initiate(&mut self, credentials: &Credentials) -> Option<Step> {
+    fn initiate(&mut self, credentials: &ExchangeCredentials) -> Option<KeyExchangeStep> {
         let names = self.names;
         let initiator = self.initiator.as_mut()?;
 
         if initiator.attempt.is_none() {
-            match with_wiped_tls_stack(|| Handshake::initiate(names, credentials)) {
+            match with_wiped_tls_stack(|| ExchangeHandshake::initiate(names, credentials)) {
                 Ok((handshake, records)) => {
                     let sent = Flight {
                         attempt: Hex(fresh()),
-                        kind: Kind::Hello,
+                        kind: FlightKind::Hello,
                         records,
                     };
-                    initiator.attempt = Some(Attempt { handshake, sent });
+                    initiator.attempt = Some(HandshakeAttempt { handshake, sent });
                 }
                 Err(error) => {
                     tracing::warn!(peer = %names.peer, %error, "cannot begin a key exchange")
@@ -298,11 +313,13 @@ impl KeyExchange {
             }
         }
 
-        Some(Step::Send(initiator.attempt.as_ref()?.sent.clone()))
+        Some(KeyExchangeStep::Send(
+            initiator.attempt.as_ref()?.sent.clone(),
+        ))
     }
 
     /// Returns this host's own attempt, if the flight belongs to it.
-    fn initiated(&mut self, flight: &Flight) -> Option<&mut Attempt> {
+    fn initiated(&mut self, flight: &Flight) -> Option<&mut HandshakeAttempt> {
         let attempt = self.initiator.as_mut()?.attempt.as_mut();
         attempt.filter(|attempt| attempt.sent.attempt == flight.attempt)
     }
@@ -321,14 +338,14 @@ impl KeyExchange {
     fn on_hello(
         &mut self,
         now: Now,
-        credentials: &Credentials,
+        credentials: &ExchangeCredentials,
         hello: &Flight,
-    ) -> Result<Vec<Step>, Failure> {
+    ) -> Result<Vec<KeyExchangeStep>, KeyExchangeFailure> {
         if let Some(responder) = &mut self.responder
             && responder.attempt.sent.attempt == hello.attempt
         {
             responder.expires_at = now + RESPONDER_TIMEOUT;
-            return Ok(vec![Step::Send(responder.attempt.sent.clone())]);
+            return Ok(vec![KeyExchangeStep::Send(responder.attempt.sent.clone())]);
         }
 
         let is_accepted = self
@@ -345,47 +362,48 @@ impl KeyExchange {
             return Ok(self.initiate(credentials).into_iter().collect());
         }
 
-        let (handshake, records) = Handshake::respond(self.names, credentials, &hello.records)?;
-        let reply = hello.next(Kind::Reply, records);
+        let (handshake, records) =
+            ExchangeHandshake::respond(self.names, credentials, &hello.records)?;
+        let reply = hello.next(FlightKind::Reply, records);
         self.responder = Some(Responder {
-            attempt: Attempt {
+            attempt: HandshakeAttempt {
                 handshake,
                 sent: reply.clone(),
             },
             retry_at: now + MAX_RETRY,
             expires_at: now + RESPONDER_TIMEOUT,
         });
-        Ok(vec![Step::Send(reply)])
+        Ok(vec![KeyExchangeStep::Send(reply)])
     }
 
     fn on_reply(
         &mut self,
-        credentials: &Credentials,
-        ours: Parameters,
+        credentials: &ExchangeCredentials,
+        ours: SessionParameters,
         reply: &Flight,
-    ) -> Result<Vec<Step>, Failure> {
+    ) -> Result<Vec<KeyExchangeStep>, KeyExchangeFailure> {
         let Some(attempt) = self.initiated(reply) else {
             return Ok(reply.abort());
         };
-        if attempt.sent.kind != Kind::Hello {
+        if attempt.sent.kind != FlightKind::Hello {
             return Ok(Vec::new());
         }
 
         let records = attempt.handshake.prove(credentials, ours, &reply.records)?;
-        attempt.sent = reply.next(Kind::Proof, records);
-        Ok(vec![Step::Send(attempt.sent.clone())])
+        attempt.sent = reply.next(FlightKind::Proof, records);
+        Ok(vec![KeyExchangeStep::Send(attempt.sent.clone())])
     }
 
     fn on_proof(
         &mut self,
-        credentials: &Credentials,
-        ours: Parameters,
+        credentials: &ExchangeCredentials,
+        ours: SessionParameters,
         proof: &Flight,
-    ) -> Result<Vec<Step>, Failure> {
+    ) -> Result<Vec<KeyExchangeStep>, KeyExchangeFailure> {
         if let Some(accept) = &self.accepted
             && accept.attempt == proof.attempt
         {
-            return Ok(vec![Step::Send(accept.clone())]);
+            return Ok(vec![KeyExchangeStep::Send(accept.clone())]);
         }
 
         let responder = self
@@ -398,27 +416,30 @@ impl KeyExchange {
         let (agreement, records) = attempt
             .handshake
             .accept(credentials, ours, &proof.records)?;
-        let accept = proof.next(Kind::Accept, records);
+        let accept = proof.next(FlightKind::Accept, records);
 
         self.accepted = Some(accept.clone());
         self.initiator = None;
-        Ok(vec![Step::Agreed(agreement), Step::Send(accept)])
+        Ok(vec![
+            KeyExchangeStep::Agreed(agreement),
+            KeyExchangeStep::Send(accept),
+        ])
     }
 
     fn on_accept(
         &mut self,
-        credentials: &Credentials,
+        credentials: &ExchangeCredentials,
         accept: &Flight,
-    ) -> Result<Vec<Step>, Failure> {
+    ) -> Result<Vec<KeyExchangeStep>, KeyExchangeFailure> {
         let Some(attempt) = self
             .initiated(accept)
-            .filter(|attempt| attempt.sent.kind == Kind::Proof)
+            .filter(|attempt| attempt.sent.kind == FlightKind::Proof)
         else {
             return Ok(Vec::new());
         };
 
         let agreement = attempt.handshake.finish(credentials, &accept.records)?;
         self.initiator = None;
-        Ok(vec![Step::Agreed(agreement)])
+        Ok(vec![KeyExchangeStep::Agreed(agreement)])
     }
 }

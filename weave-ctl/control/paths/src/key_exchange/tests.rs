@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::{ProptestConfig, prop, proptest};
 use weave_membership::nodes::NodeIdentity;
-use weave_membership::roster::{Applicant, Purpose, Roster, Statement};
+use weave_membership::roster::{Applicant, Roster, RosterStatement, SignaturePurpose};
 
 use super::*;
 
@@ -21,8 +21,8 @@ fn key(host: usize) -> SecretKey {
     Hex([host as u8; 32]).into()
 }
 
-fn parameters(host: usize) -> Parameters {
-    Parameters {
+fn parameters(host: usize) -> SessionParameters {
+    SessionParameters {
         uid: u64::MAX - host as u64,
         aes: true,
         mtu: 1400,
@@ -33,38 +33,38 @@ fn parameters(host: usize) -> Parameters {
 }
 
 /// Returns credentials with the current password, and perhaps a previous one.
-fn passwords(texts: &[&str]) -> Credentials {
+fn passwords(texts: &[&str]) -> ExchangeCredentials {
     let passwords = Passwords {
         current: texts[0].parse().unwrap(),
         previous: texts.get(1).map(|text| text.parse().unwrap()),
     };
-    Credentials::new(Some(passwords), None)
+    ExchangeCredentials::new(Some(passwords), None)
 }
 
-fn admit(host: usize) -> Statement {
+fn admit(host: usize) -> RosterStatement {
     let applicant = Applicant {
         name: name(host),
         nickname: String::new(),
     };
-    Statement::admit_member(key(host).public(), applicant)
+    RosterStatement::admit_member(key(host).public(), applicant)
 }
 
-fn lock() -> Statement {
-    Statement::Lock {
+fn lock() -> RosterStatement {
+    RosterStatement::Lock {
         keeps: BTreeSet::new(),
     }
 }
 
 /// Returns credentials with the key of a host, a roster, and the password `old`.
-fn member(host: usize, statements: &[Statement]) -> Credentials {
-    let sign = |statement: &Statement| key(9).sign(Purpose::Roster, statement);
-    let mut lines = vec![sign(&Statement::Create)];
+fn member(host: usize, statements: &[RosterStatement]) -> ExchangeCredentials {
+    let sign = |statement: &RosterStatement| key(9).sign(SignaturePurpose::Roster, statement);
+    let mut lines = vec![sign(&RosterStatement::Create)];
     lines.extend(statements.iter().map(sign));
     let ours = roster::Credentials::new(key(host), Roster::try_from(lines).unwrap());
-    Credentials::new(passwords(&["old"]).passwords, Some(Arc::new(ours)))
+    ExchangeCredentials::new(passwords(&["old"]).passwords, Some(Arc::new(ours)))
 }
 
-fn locked(host: usize) -> Credentials {
+fn locked(host: usize) -> ExchangeCredentials {
     member(host, &[admit(0), admit(1), admit(2), lock()])
 }
 
@@ -72,20 +72,20 @@ fn exchange(host: usize) -> KeyExchange {
     KeyExchange::new(name(host), name(1 - host))
 }
 
-struct Pair {
+struct ExchangingHosts {
     now: Now,
     delay: Duration,
     hosts: [KeyExchange; 2],
-    credentials: [Credentials; 2],
-    agreed: [Vec<Agreement>; 2],
+    credentials: [ExchangeCredentials; 2],
+    agreed: [Vec<KeyAgreement>; 2],
     /// All flights so far, each with its time of arrival and its receiver.
     flights: Vec<(Now, usize, Flight)>,
     /// Number of flights that have arrived or were lost.
     gone: usize,
 }
 
-impl Pair {
-    fn new(credentials: [Credentials; 2]) -> Self {
+impl ExchangingHosts {
+    fn new(credentials: [ExchangeCredentials; 2]) -> Self {
         Self {
             now: Now::ZERO,
             delay: STEP,
@@ -101,11 +101,13 @@ impl Pair {
         Self::new([passwords(&["new", "old"]), passwords(&["old"])])
     }
 
-    fn apply(&mut self, host: usize, steps: Vec<Step>) {
+    fn apply(&mut self, host: usize, steps: Vec<KeyExchangeStep>) {
         for step in steps {
             match step {
-                Step::Send(flight) => self.flights.push((self.now + self.delay, 1 - host, flight)),
-                Step::Agreed(agreement) => self.agreed[host].push(agreement),
+                KeyExchangeStep::Send(flight) => {
+                    self.flights.push((self.now + self.delay, 1 - host, flight))
+                }
+                KeyExchangeStep::Agreed(agreement) => self.agreed[host].push(agreement),
             }
         }
     }
@@ -166,10 +168,10 @@ impl Pair {
 }
 
 /// Returns whether the hosts agree. That must be the same at both ends, whichever begins.
-fn agree(low: &Credentials, high: &Credentials) -> bool {
+fn agree(low: &ExchangeCredentials, high: &ExchangeCredentials) -> bool {
     let mut counts = BTreeSet::new();
     for initiator in [0, 1] {
-        let mut pair = Pair::new([low.clone(), high.clone()]);
+        let mut pair = ExchangingHosts::new([low.clone(), high.clone()]);
         pair.start(initiator);
         pair.run(100);
         counts.extend(pair.counts());
@@ -181,7 +183,7 @@ fn agree(low: &Credentials, high: &Credentials) -> bool {
 
 #[test]
 fn an_exchange_has_four_flights_of_constant_length_and_gives_new_keys() {
-    let mut pair = Pair::with_password();
+    let mut pair = ExchangingHosts::with_password();
     for _ in 0..2 {
         pair.start(0);
         pair.run(1000);
@@ -209,8 +211,11 @@ fn a_session_needs_a_shared_password() {
     assert!(agree(&changing, &passwords(&["mistyped", "old"])));
     assert!(agree(&changing, &passwords(&["new"])));
     assert!(!agree(&passwords(&["new"]), &passwords(&["old"])));
-    assert!(!agree(&changing, &Credentials::default()));
-    assert!(!agree(&Credentials::default(), &Credentials::default()));
+    assert!(!agree(&changing, &ExchangeCredentials::default()));
+    assert!(!agree(
+        &ExchangeCredentials::default(),
+        &ExchangeCredentials::default()
+    ));
 }
 
 #[test]
@@ -225,7 +230,7 @@ fn hosts_agree_at_each_stage_of_the_move_to_keys() {
 fn in_a_locked_cluster_a_session_needs_the_key_of_that_member() {
     assert!(!agree(&locked(0), &passwords(&["old"])));
     assert!(!agree(&locked(0), &locked(2)));
-    let revoke = Statement::Revoke {
+    let revoke = RosterStatement::Revoke {
         key: key(1).public(),
         keeps: BTreeSet::new(),
     };
@@ -235,8 +240,9 @@ fn in_a_locked_cluster_a_session_needs_the_key_of_that_member() {
     ));
 }
 
-/// Returns the credentials of a Kubernetes node that knows the keys of the hosts `listed`, and the subnets of hosts without keys.
-fn node(own: usize, listed: &[usize], keyless: &[&str]) -> Credentials {
+/// Returns the credentials of a Kubernetes node that knows the keys of the hosts `listed`, and the
+/// subnets of hosts without keys.
+fn node(own: usize, listed: &[usize], keyless: &[&str]) -> ExchangeCredentials {
     let nodes = NodeList {
         identities: listed
             .iter()
@@ -259,7 +265,7 @@ fn in_kubernetes_a_session_needs_the_key_on_the_node_object() {
     // A deleted node under its own name, and under that of another.
     for (honest, own) in [(node(0, &[0], &[]), 1), (node(0, &[0, 1], &outside), 2)] {
         for initiator in [0, 1] {
-            let mut pair = Pair::new([honest.clone(), node(own, &[0], &[])]);
+            let mut pair = ExchangingHosts::new([honest.clone(), node(own, &[0], &[])]);
             pair.start(initiator);
             pair.run(100);
             assert_eq!(pair.counts()[0], 0);
@@ -269,7 +275,7 @@ fn in_kubernetes_a_session_needs_the_key_on_the_node_object() {
 
 #[test]
 fn an_exchange_cannot_be_diverted_to_another_host() {
-    let mut pair = Pair::with_password();
+    let mut pair = ExchangingHosts::with_password();
     pair.hosts[1] = KeyExchange::new(name(2), name(0));
     pair.start(0);
     pair.run(100);
@@ -279,7 +285,7 @@ fn an_exchange_cannot_be_diverted_to_another_host() {
 #[test]
 fn an_exchange_succeeds_once_the_admission_has_arrived() {
     for initiator in [0, 1] {
-        let mut pair = Pair::new([member(0, &[admit(0), lock()]), locked(1)]);
+        let mut pair = ExchangingHosts::new([member(0, &[admit(0), lock()]), locked(1)]);
         pair.start(initiator);
         pair.run(200);
         assert_eq!(pair.counts(), [0, 0]);
@@ -293,7 +299,7 @@ fn an_exchange_succeeds_once_the_admission_has_arrived() {
 #[test]
 fn the_lower_name_wins_without_a_stall() {
     for lost in [0, 1] {
-        let mut pair = Pair::with_password();
+        let mut pair = ExchangingHosts::with_password();
         pair.start(0);
         pair.start(1);
         pair.gone = lost;
@@ -305,7 +311,7 @@ fn the_lower_name_wins_without_a_stall() {
 
 #[test]
 fn slow_round_trips_give_one_agreement() {
-    let mut pair = Pair::with_password();
+    let mut pair = ExchangingHosts::with_password();
     pair.delay = Duration::from_secs(40);
     pair.start(0);
     pair.start(1);
@@ -316,7 +322,7 @@ fn slow_round_trips_give_one_agreement() {
 
 #[test]
 fn a_responder_limits_its_work_and_expires() {
-    let mut pair = Pair::with_password();
+    let mut pair = ExchangingHosts::with_password();
     pair.delay = RESPONDER_TIMEOUT * 2;
     pair.start(0);
 
@@ -334,7 +340,7 @@ proptest! {
 
     #[test]
     fn exchanges_survive_loss_replays_and_restarts(events in prop::collection::vec((0..12_u8, 0..64_usize), 0..40)) {
-        let mut pair = Pair::with_password();
+        let mut pair = ExchangingHosts::with_password();
         pair.start(1);
 
         for (event, number) in events {

@@ -1,8 +1,9 @@
-//! A peer's mesh connection. It contributes an address, a quick route for messages, and the means to open a TCP stream
-//! for frames (wire.md 14.1).
+//! A peer's mesh connection. It contributes an address, a quick route for messages, and the means
+//! to open a TCP stream for frames (wire.md 14.1).
 //!
-//! `Connection` holds what is known about it. The methods of `Peer` here report the connection as established once a direct path
-//! works, close it if none does for too long, and fall back to a TCP stream where UDP is blocked.
+//! `PeerMeshConnection` holds what is known about it. The methods of `WeavePeer` here report the
+//! connection as established once a direct path works, close it if none does for too long, and fall
+//! back to a TCP stream where UDP is blocked.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -13,26 +14,28 @@ use weave_types::Now;
 use weave_types::connection::ConnectionError;
 use weave_types::socket_address::{is_link_local, zone};
 
-use super::Peer;
-use super::kernel::Underlay;
-use crate::host::{Context, Host};
-use crate::key_exchange::Parameters;
-use crate::message::{self, Message};
+use super::WeavePeer;
+use super::kernel::UnderlayState;
+use crate::host::{LocalHostState, PathContext};
+use crate::key_exchange::SessionParameters;
+use crate::message::{self, PathMessage};
 use crate::mtu::MIN_MTU;
 use crate::prober::PathId;
 use crate::sleeve::SLEEVE;
 use crate::{
-    FASTDP, KernelCommand, NewConnection, NewPath, PathOutput, Protection, SessionId,
-    SleeveCommand, feature,
+    FASTDP, KernelCommand, NewConnection, NewPath, PathOutput, SessionId, SleeveCommand,
+    VxlanProtection, feature,
 };
 
 /// Longest time without a direct path. Then the connection is closed, and dialled again.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest time without any reply in a partial mesh, where gossip and floods of other hosts depend on the neighbour.
+/// Longest time without any reply in a partial mesh, where gossip and floods of other hosts depend
+/// on the neighbour.
 const PARTIAL_MESH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Age of a connection at which no unicast from before it is still on its way.
 const SETTLED: Duration = Duration::from_secs(5);
-/// Time, beyond two round trips, for which only unicasts must arrive before the connection counts as dead.
+/// Time, beyond two round trips, for which only unicasts must arrive before the connection counts
+/// as dead.
 const BYPASSED: Duration = Duration::from_millis(600);
 /// Interval between attempts to open a stream.
 const STREAM_RETRY: Duration = Duration::from_secs(3);
@@ -46,14 +49,14 @@ pub(super) enum HopCount {
 }
 
 /// Mesh connection to a peer.
-pub(super) struct Connection {
+pub(super) struct PeerMeshConnection {
     pub(super) id: ConnId,
     pub(super) local: IpAddr,
     pub(super) remote: SocketAddr,
     pub(super) is_outbound: bool,
     pub(super) is_over_udp: bool,
     /// Route to that address, with the port of unencrypted VXLAN.
-    pub(super) underlay: Underlay,
+    pub(super) underlay: UnderlayState,
     pub(super) implementation: Option<String>,
     pub(super) ipv6_prefix: Option<String>,
     /// Number of routers on the way, if there are few.
@@ -69,7 +72,7 @@ pub(super) struct Connection {
     bypassed_since: Option<Now>,
 }
 
-impl Connection {
+impl PeerMeshConnection {
     /// Returns whether an address needs its interface, which the VXLAN device cannot select.
     pub(super) fn is_link_local(&self) -> bool {
         is_link_local(self.local) || is_link_local(self.remote.ip())
@@ -77,7 +80,7 @@ impl Connection {
 }
 
 /// Returns what a peer has announced in the mesh's handshake.
-pub(crate) fn announced(host: &Host, new: &NewConnection<'_>) -> Parameters {
+pub(crate) fn announced(host: &LocalHostState, new: &NewConnection<'_>) -> SessionParameters {
     let overlays = new.features.overlays.as_deref().unwrap_or_default();
     let mtu = new
         .features
@@ -85,7 +88,7 @@ pub(crate) fn announced(host: &Host, new: &NewConnection<'_>) -> Parameters {
         .get(feature::MTU)
         .and_then(|mtu| mtu.parse::<u16>().ok());
 
-    Parameters {
+    SessionParameters {
         uid: new.features.uid,
         aes: false,
         mtu: mtu
@@ -102,8 +105,8 @@ pub(crate) fn announced(host: &Host, new: &NewConnection<'_>) -> Parameters {
     }
 }
 
-impl Peer {
-    pub(crate) fn connect(&mut self, cx: &mut Context<'_>, new: &NewConnection<'_>) {
+impl WeavePeer {
+    pub(crate) fn connect(&mut self, cx: &mut PathContext<'_>, new: &NewConnection<'_>) {
         self.disconnect(cx.host);
 
         let now = cx.now();
@@ -111,13 +114,13 @@ impl Peer {
         let id = SessionId::Connection(new.conn);
         let vxlan = SocketAddr::new(new.remote.ip(), theirs.port.wrapping_add(1));
         cx.host.owners.insert(id, self.name);
-        self.connection = Some(Connection {
+        self.connection = Some(PeerMeshConnection {
             id: new.conn,
             local: new.local,
             remote: new.remote,
             is_outbound: new.outbound,
             is_over_udp: new.is_over_udp,
-            underlay: Underlay::new(id, vxlan),
+            underlay: UnderlayState::new(id, vxlan),
             implementation: new.features.extra.get(FEATURE_IMPLEMENTATION).cloned(),
             ipv6_prefix: new.features.extra.get(feature::IPV6_PREFIX).cloned(),
             routers: None,
@@ -146,9 +149,9 @@ impl Peer {
 
     /// Asks for the route of a new connection.
     ///
-    /// With a route, this host answers heartbeats, and the peer then sends frames. So the request must follow the tables that
-    /// make the kernel accept them.
-    pub(crate) fn request_route(&self, host: &mut Host) {
+    /// With a route, this host answers heartbeats, and the peer then sends frames. So the request
+    /// must follow the tables that make the kernel accept them.
+    pub(crate) fn request_route(&self, host: &mut LocalHostState) {
         let Some(connection) = self.tcp() else { return };
 
         let path = NewPath {
@@ -158,15 +161,15 @@ impl Peer {
             zone: zone(connection.remote),
             has_fast_path: !self.is_encrypted && self.fast_path_obstacle(host).is_none(),
             protection: if self.is_encrypted {
-                Protection::Tunnels
+                VxlanProtection::Tunnels
             } else {
-                Protection::None
+                VxlanProtection::None
             },
         };
         host.kernel(KernelCommand::Open(connection.underlay.id, path));
     }
 
-    pub(crate) fn disconnect(&mut self, host: &mut Host) {
+    pub(crate) fn disconnect(&mut self, host: &mut LocalHostState) {
         let Some(connection) = self.connection.take() else {
             return;
         };
@@ -186,19 +189,19 @@ impl Peer {
     }
 
     /// Returns the connection, if it is one in TCP.
-    pub(super) fn tcp(&self) -> Option<&Connection> {
+    pub(super) fn tcp(&self) -> Option<&PeerMeshConnection> {
         self.connection
             .as_ref()
             .filter(|connection| !connection.is_over_udp)
     }
 
     /// Returns the TCP connection, if it leads to this address.
-    pub(super) fn tcp_at(&self, address: SocketAddr) -> Option<&Connection> {
+    pub(super) fn tcp_at(&self, address: SocketAddr) -> Option<&PeerMeshConnection> {
         self.tcp()
             .filter(|connection| connection.remote.ip() == address.ip())
     }
 
-    pub(super) fn send(&self, host: &mut Host, message: Message) {
+    pub(super) fn send(&self, host: &mut LocalHostState, message: PathMessage) {
         let (index, tag) = message::CONTROL;
         host.out.push(match &self.connection {
             Some(connection) => PathOutput::Control {
@@ -212,16 +215,18 @@ impl Peer {
     }
 
     /// Handles a message that has arrived on the connection.
-    pub(crate) fn on_control(&mut self, cx: &mut Context<'_>, message: Message) {
+    pub(crate) fn on_control(&mut self, cx: &mut PathContext<'_>, message: PathMessage) {
         if let Some(connection) = &mut self.connection {
             connection.bypassed_since = None;
         }
         self.on_message(cx, message);
     }
 
-    /// Handles a message that has arrived through others. That means the peer has lost the connection, for example by moving, and
-    /// this end would send its answers into a dead one until TCP gives up. A relay could replay unicasts, so the connection is probed before it is closed.
-    pub(crate) fn on_unicast(&mut self, cx: &mut Context<'_>, message: Message) {
+    /// Handles a message that has arrived through others. That means the peer has lost the
+    /// connection, for example by moving, and this end would send its answers into a dead one until
+    /// TCP gives up. A relay could replay unicasts, so the connection is probed before it is
+    /// closed.
+    pub(crate) fn on_unicast(&mut self, cx: &mut PathContext<'_>, message: PathMessage) {
         let now = cx.now();
         if let Some(connection) = self
             .connection
@@ -249,8 +254,9 @@ impl Peer {
         self.on_message(cx, message);
     }
 
-    /// Reports the connection as established once a direct path answers, and closes it if none does for long.
-    pub(super) fn watch_connection(&mut self, cx: &mut Context<'_>) {
+    /// Reports the connection as established once a direct path answers, and closes it if none does
+    /// for long.
+    pub(super) fn watch_connection(&mut self, cx: &mut PathContext<'_>) {
         let Some(connection) = &mut self.connection else {
             return;
         };
@@ -290,8 +296,9 @@ impl Peer {
         }
     }
 
-    /// Returns whether sleeve's UDP has been tried at the address of the TCP connection, and works nowhere.
-    pub(super) fn lacks_udp(&self, host: &Host) -> bool {
+    /// Returns whether sleeve's UDP has been tried at the address of the TCP connection, and works
+    /// nowhere.
+    pub(super) fn lacks_udp(&self, host: &LocalHostState) -> bool {
         let Some(connection) = self.tcp() else {
             return false;
         };
@@ -307,8 +314,9 @@ impl Peer {
         !self.has_sleeve(host) || (self.prober.in_use.direct.is_none() && is_tried && has_failed)
     }
 
-    /// Asks for a stream if sleeve is needed and has no UDP. With encryption it is always needed, for fragments of others.
-    pub(super) fn seek_stream(&mut self, cx: &mut Context<'_>) {
+    /// Asks for a stream if sleeve is needed and has no UDP. With encryption it is always needed,
+    /// for fragments of others.
+    pub(super) fn seek_stream(&mut self, cx: &mut PathContext<'_>) {
         let has_vxlan = self
             .prober
             .get(PathId::Vxlan)
@@ -328,11 +336,11 @@ impl Peer {
         connection.next_stream_attempt = cx.now() + STREAM_RETRY;
         cx.clock.wake_at(connection.next_stream_attempt);
         if connection.is_outbound {
-            self.send(cx.host, Message::StreamRequest);
+            self.send(cx.host, PathMessage::StreamRequest);
         } else {
             let ticket = cx.host.secrets.number();
             cx.host.sleeve(SleeveCommand::Expect(self.name, ticket));
-            self.send(cx.host, Message::StreamTicket(ticket));
+            self.send(cx.host, PathMessage::StreamTicket(ticket));
         }
     }
 
@@ -344,7 +352,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn on_stream_ticket(&self, host: &mut Host, ticket: u64) {
+    pub(super) fn on_stream_ticket(&self, host: &mut LocalHostState, ticket: u64) {
         if let Some(connection) = self.tcp().filter(|connection| connection.is_outbound) {
             host.sleeve(SleeveCommand::Dial(
                 self.name,

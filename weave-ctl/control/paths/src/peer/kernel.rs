@@ -1,7 +1,9 @@
-//! The paths of a peer on which the kernel forwards: their routes, their headers, and their next hops.
+//! The paths of a peer on which the kernel forwards: their routes, their headers, and their next
+//! hops.
 //!
-//! These are VXLAN, stack bypass and the ESP tunnels. `Underlay` tracks the route that they share, and `Handover` keeps the tunnel
-//! of a replaced session in use until the new one is validated.
+//! These are VXLAN, stack bypass and the ESP tunnels. `UnderlayState` tracks the route that they
+//! share, and `TunnelHandover` keeps the tunnel of a replaced session in use until the new one is
+//! validated.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,14 +12,14 @@ use weave_common::{OVERHEAD, OVERHEAD_IPV6};
 use weave_types::Now;
 use weave_types::fallback::Fallback;
 
-use super::Peer;
-use super::connection::Connection;
+use super::WeavePeer;
+use super::connection::PeerMeshConnection;
 use crate::esp::{self, Encapsulation};
 use crate::forwarding::FastPath;
-use crate::host::{Context, Host};
+use crate::host::{LocalHostState, PathContext};
 use crate::mtu::ESP_OVERHEAD;
 use crate::prober::PathId;
-use crate::sleeve::headers::Headers;
+use crate::sleeve::headers::SleeveHeaders;
 use crate::{KernelCommand, SendError, SessionId, UnderlayRoute};
 
 const KERNEL_PATHS: [PathId; 4] = [
@@ -32,7 +34,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 const CORRECTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Route that the host follows for one address of the peer.
-pub(super) struct Underlay {
+pub(super) struct UnderlayState {
     pub(super) id: SessionId,
     /// The address, with the port of VXLAN.
     pub(super) remote: SocketAddr,
@@ -42,7 +44,7 @@ pub(super) struct Underlay {
     next_correction: Now,
 }
 
-impl Underlay {
+impl UnderlayState {
     pub(super) fn new(id: SessionId, remote: SocketAddr) -> Self {
         Self {
             id,
@@ -55,7 +57,7 @@ impl Underlay {
 }
 
 /// Tunnel of a replaced session, which carries the frames until its successor is validated.
-pub(super) struct Handover {
+pub(super) struct TunnelHandover {
     pub(super) id: PathId,
     pub(super) path: FastPath,
     until: Now,
@@ -70,10 +72,10 @@ fn route_key(route: &UnderlayRoute) -> (u32, Option<u32>, bool) {
     )
 }
 
-impl Peer {
+impl WeavePeer {
     /// Returns why the fast path is not even tried.
-    pub(super) fn fast_path_obstacle(&self, host: &Host) -> Option<Fallback> {
-        if self.tcp().is_some_and(Connection::is_link_local) {
+    pub(super) fn fast_path_obstacle(&self, host: &LocalHostState) -> Option<Fallback> {
+        if self.tcp().is_some_and(PeerMeshConnection::is_link_local) {
             return Some(Fallback::LinkLocal);
         }
         if self.is_encrypted && host.checks_on_sleeve() {
@@ -92,7 +94,7 @@ impl Peer {
     }
 
     /// Returns the route of the fast path.
-    pub(super) fn underlay(&self) -> Option<&Underlay> {
+    pub(super) fn underlay(&self) -> Option<&UnderlayState> {
         if self.is_encrypted {
             Some(&self.tunnels()?.anchor.as_ref()?.underlay)
         } else {
@@ -100,7 +102,7 @@ impl Peer {
         }
     }
 
-    fn underlay_mut(&mut self, id: SessionId) -> Option<&mut Underlay> {
+    fn underlay_mut(&mut self, id: SessionId) -> Option<&mut UnderlayState> {
         let underlay = match id {
             SessionId::Connection(_) => &mut self.connection.as_mut()?.underlay,
             SessionId::Exchange(_) => &mut self.tunnels_mut()?.anchor.as_mut()?.underlay,
@@ -154,7 +156,7 @@ impl Peer {
             PathId::Bypass | PathId::Vxlan => vxlan,
             PathId::Esp(Encapsulation::Native) => vxlan + ESP_OVERHEAD,
             PathId::Esp(Encapsulation::Udp) => vxlan + ESP_OVERHEAD + esp::UDP_OVERHEAD,
-            _ => Headers {
+            _ => SleeveHeaders {
                 ipv6,
                 sealed: self.is_encrypted,
             }
@@ -185,15 +187,16 @@ impl Peer {
     }
 
     /// Returns the largest inner packet that is worth trying on a path, in bytes.
-    pub(super) fn ceiling(&self, host: &Host, id: PathId) -> u16 {
+    pub(super) fn ceiling(&self, host: &LocalHostState, id: PathId) -> u16 {
         let by_route = self
             .route_limit(id)
             .and_then(|limit| u16::try_from(limit).ok());
         self.pair_mtu(host).min(by_route.unwrap_or(u16::MAX))
     }
 
-    /// Adds the kernel's paths to the table as they become possible, and removes them when they no longer are.
-    pub(super) fn list_kernel_paths(&mut self, cx: &Context<'_>) {
+    /// Adds the kernel's paths to the table as they become possible, and removes them when they no
+    /// longer are.
+    pub(super) fn list_kernel_paths(&mut self, cx: &PathContext<'_>) {
         let route = self.underlay().and_then(|underlay| underlay.route.as_ref());
         let has_device = route.is_some_and(|route| route.vxlan_ifindex.is_some());
         let may_bypass = route.is_some_and(|route| route.bypass.is_allowed());
@@ -217,8 +220,9 @@ impl Peer {
         }
     }
 
-    /// Describes a path for the kernel. Without a route it is not usable, but the peer may already send on it.
-    pub(super) fn fast_path(&self, host: &Host, id: PathId) -> Option<FastPath> {
+    /// Describes a path for the kernel. Without a route it is not usable, but the peer may already
+    /// send on it.
+    pub(super) fn fast_path(&self, host: &LocalHostState, id: PathId) -> Option<FastPath> {
         let underlay = self.underlay()?;
         let route = underlay.route.as_ref();
         let path = self.prober.get(id);
@@ -248,7 +252,7 @@ impl Peer {
     }
 
     /// Keeps the tunnel in use beyond its session, which is about to be replaced.
-    pub(super) fn start_handover(&mut self, cx: &Context<'_>) {
+    pub(super) fn start_handover(&mut self, cx: &PathContext<'_>) {
         if let Some(id @ PathId::Esp(_)) = self.prober.in_use.frames
             && self
                 .prober
@@ -256,7 +260,7 @@ impl Peer {
                 .is_some_and(|path| path.is_working() && !path.is_losing())
             && let Some(path) = self.fast_path(cx.host, id)
         {
-            self.handover = Some(Handover {
+            self.handover = Some(TunnelHandover {
                 id,
                 path,
                 until: cx.now() + HANDOVER_TIMEOUT,
@@ -264,7 +268,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn finish_handover(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn finish_handover(&mut self, cx: &mut PathContext<'_>) {
         if let Some(handover) = &self.handover
             && (!self.awaits_tunnel(cx.host) || cx.clock.has_reached(handover.until))
         {
@@ -272,11 +276,11 @@ impl Peer {
         }
     }
 
-    /// Handles the arrival of a large probe by sleeve. The VXLAN device believes every ICMP error, so a forged one may be what
-    /// holds the fast path back.
+    /// Handles the arrival of a large probe by sleeve. The VXLAN device believes every ICMP error,
+    /// so a forged one may be what holds the fast path back.
     pub(super) fn correct_path_mtu(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut PathContext<'_>,
         address: SocketAddr,
         size: u16,
     ) -> Option<()> {

@@ -1,12 +1,13 @@
 //! One weave peer: its session and its table of paths, with or without a connection.
 //!
-//! An event only records what it has learnt. [`Peer::advance`] then derives everything else from the state: which paths exist,
-//! which are used, and what has to be sent.
+//! An event only records what it has learnt. [`WeavePeer::advance`] then derives everything else
+//! from the state: which paths exist, which are used, and what has to be sent.
 //!
 //! # States
-//! A peer is *reachable* while the mesh can carry messages to it. Otherwise it has no session, and its addresses are kept for
-//! [`LINGER`] in case its daemon is restarting. An unencrypted peer lasts only as long as its connection. In a partial mesh, any other
-//! lasts only as long as one end has frames for the other.
+//! A peer is *reachable* while the mesh can carry messages to it. Otherwise it has no session, and
+//! its addresses are kept for [`LINGER`] in case its daemon is restarting. An unencrypted peer
+//! lasts only as long as its connection. In a partial mesh, any other lasts only as long as one end
+//! has frames for the other.
 //!
 //! # Invariants
 //! - Frames take a path only after a reply has validated it.
@@ -29,42 +30,43 @@ use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
 pub(crate) use self::connection::announced;
-use self::connection::{Connection, HopCount};
-use self::kernel::Handover;
-use self::punching::Punching;
-use self::selection::{Choices, Surveys};
-use self::session::Sessions;
-use self::tunnels::Tunnels;
+use self::connection::{HopCount, PeerMeshConnection};
+use self::kernel::TunnelHandover;
+use self::punching::HolePunching;
+use self::selection::{PathChoices, SurveySchedule};
+use self::session::PeerSessions;
+use self::tunnels::SessionTunnels;
 use crate::adjacency::Adjacency;
 use crate::esp::Encapsulation;
 use crate::forwarding::{Overlay, SleevePath};
 use crate::gatherer::ReflexiveAddress;
-use crate::host::{Context, Host};
+use crate::host::{LocalHostState, PathContext};
 use crate::key_exchange::KeyExchange;
-use crate::message::Message;
-use crate::prober::{InUse, KEEPALIVE, PathId, Prober};
-use crate::sleeve::headers::{Headers, MAX_PAYLOAD};
-use crate::sleeve::{Limits, PathState, Transport};
+use crate::message::PathMessage;
+use crate::prober::{KEEPALIVE, PathId, PathsInUse, Prober};
+use crate::sleeve::headers::{MAX_PAYLOAD, SleeveHeaders};
+use crate::sleeve::{PathState, SleeveLimits, SleeveTransport};
 use crate::{PathOutput, SleeveCommand};
 
 /// Time for which an unreachable peer is remembered. Routers keep a mapping about as long.
 const LINGER: Duration = Duration::from_secs(30);
 /// Time for which the end with the higher name waits for the other's keepalive.
 const KEEPALIVE_SLACK: Duration = Duration::from_secs(2);
-/// Maximum length of a packet on a TCP stream, in bytes. The receiver can decrypt only whole packets.
+/// Maximum length of a packet on a TCP stream, in bytes. The receiver can decrypt only whole
+/// packets.
 const STREAM_PAYLOAD: u16 = 16 << 10;
 /// UDP payload that fits every path that carries IPv6, in bytes.
 const SAFE_PAYLOAD: u16 = 1232;
 
 /// Whether the frames for a peer are encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Privacy {
+pub(crate) enum FramePrivacy {
     Plain,
     Encrypted,
 }
 
 /// State of one peer.
-pub(crate) struct Peer {
+pub(crate) struct WeavePeer {
     name: PeerName,
     /// Whether this host has the lower name, and so acts where only one end should.
     is_leader: bool,
@@ -74,13 +76,13 @@ pub(crate) struct Peer {
     pub(crate) expires: Option<Now>,
     /// Time under which the peer is listed in the queue of timers.
     pub(crate) deadline: Option<Now>,
-    connection: Option<Connection>,
-    sessions: Sessions,
+    connection: Option<PeerMeshConnection>,
+    sessions: PeerSessions,
     pub(crate) prober: Prober,
-    choices: Choices,
-    surveys: Surveys,
-    punching: Punching,
-    handover: Option<Handover>,
+    choices: PathChoices,
+    surveys: SurveySchedule,
+    punching: HolePunching,
+    handover: Option<TunnelHandover>,
     /// The peer's part of the forwarding tables.
     pub(crate) adjacency: Adjacency,
     /// This host's reflexive addresses, as seen by a peer with a TCP connection.
@@ -88,13 +90,13 @@ pub(crate) struct Peer {
     /// Latest [`PathOutput::DirectAddress`].
     direct_address: Option<SocketAddr>,
     overlay_since: Now,
-    /// Time of the latest [`Message::Idle`], while this host is idle.
+    /// Time of the latest [`PathMessage::Idle`], while this host is idle.
     offered_release_at: Option<Now>,
 }
 
-impl Peer {
+impl WeavePeer {
     /// Creates a peer that is not reachable yet.
-    pub(crate) fn new(now: Now, own_name: PeerName, name: PeerName, privacy: Privacy) -> Self {
+    pub(crate) fn new(now: Now, own_name: PeerName, name: PeerName, privacy: FramePrivacy) -> Self {
         let is_leader = own_name < name;
         let keepalive = if is_leader {
             KEEPALIVE
@@ -105,16 +107,16 @@ impl Peer {
         Self {
             name,
             is_leader,
-            is_encrypted: privacy == Privacy::Encrypted,
+            is_encrypted: privacy == FramePrivacy::Encrypted,
             short_id: None,
             expires: Some(now + LINGER),
             deadline: None,
             connection: None,
-            sessions: Sessions::new(KeyExchange::new(own_name, name)),
+            sessions: PeerSessions::new(KeyExchange::new(own_name, name)),
             prober: Prober::new(now, keepalive),
-            choices: Choices::default(),
-            surveys: Surveys::default(),
-            punching: Punching::default(),
+            choices: PathChoices::default(),
+            surveys: SurveySchedule::default(),
+            punching: HolePunching::default(),
             handover: None,
             adjacency: Adjacency::default(),
             reflexive: Vec::new(),
@@ -142,7 +144,7 @@ impl Peer {
         }
     }
 
-    pub(crate) fn set_unreachable(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn set_unreachable(&mut self, cx: &mut PathContext<'_>) {
         if self.is_reachable() {
             self.expires = Some(cx.now() + LINGER);
             self.end_sessions(cx.host);
@@ -156,7 +158,7 @@ impl Peer {
     }
 
     /// Releases all that the data path holds for the peer.
-    pub(crate) fn close(mut self, host: &mut Host) {
+    pub(crate) fn close(mut self, host: &mut LocalHostState) {
         self.disconnect(host);
         self.end_sessions(host);
         host.relays.remove(&self.name);
@@ -166,20 +168,20 @@ impl Peer {
         }
     }
 
-    fn on_message(&mut self, cx: &mut Context<'_>, message: Message) {
+    fn on_message(&mut self, cx: &mut PathContext<'_>, message: PathMessage) {
         match message {
-            Message::Flight(flight) => self.on_flight(cx, flight),
-            Message::Probe(probe) => self.on_probe(cx, PathId::Mesh, probe),
-            Message::Candidates(step, theirs) => self.on_candidates(cx, step, theirs),
-            Message::StreamRequest => self.on_stream_request(cx.now()),
-            Message::StreamTicket(ticket) => self.on_stream_ticket(cx.host, ticket),
-            Message::Idle => self.on_idle(cx),
-            Message::Released => self.on_released(cx),
+            PathMessage::Flight(flight) => self.on_flight(cx, flight),
+            PathMessage::Probe(probe) => self.on_probe(cx, PathId::Mesh, probe),
+            PathMessage::Candidates(step, theirs) => self.on_candidates(cx, step, theirs),
+            PathMessage::StreamRequest => self.on_stream_request(cx.now()),
+            PathMessage::StreamTicket(ticket) => self.on_stream_ticket(cx.host, ticket),
+            PathMessage::Idle => self.on_idle(cx),
+            PathMessage::Released => self.on_released(cx),
         }
     }
 
     /// Does all that is due, and leaves the next deadline in the clock.
-    pub(crate) fn advance(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn advance(&mut self, cx: &mut PathContext<'_>) {
         self.short_id = cx.mesh.short_id_of(self.name);
         if self.sessions.current.is_some() {
             self.seek_silent_neighbour(cx);
@@ -201,14 +203,14 @@ impl Peer {
 
         self.maintain_sessions(cx);
         if self.sessions.current.is_none() {
-            self.prober.in_use = InUse::default();
+            self.prober.in_use = PathsInUse::default();
         }
 
         self.publish(cx);
         self.watch_connection(cx);
     }
 
-    fn has_sleeve(&self, host: &Host) -> bool {
+    fn has_sleeve(&self, host: &LocalHostState) -> bool {
         host.config.has_sleeve
             && self
                 .sessions
@@ -218,7 +220,7 @@ impl Peer {
     }
 
     /// Returns the smaller of both hosts' overlay MTUs, in bytes.
-    fn pair_mtu(&self, host: &Host) -> u16 {
+    fn pair_mtu(&self, host: &LocalHostState) -> u16 {
         let theirs = self
             .sessions
             .current
@@ -237,7 +239,7 @@ impl Peer {
 
     /// Returns the length of sleeve's UDP payload for an inner packet of `mtu` bytes.
     fn sleeve_payload(&self, mtu: u16) -> u16 {
-        let headers = Headers {
+        let headers = SleeveHeaders {
             ipv6: false,
             sealed: self.is_encrypted,
         };
@@ -246,9 +248,10 @@ impl Peer {
     }
 
     /// Returns what sleeve's threads need to know.
-    fn sleeve_state(&self, host: &Host) -> PathState {
+    fn sleeve_state(&self, host: &LocalHostState) -> PathState {
         let in_use = self.prober.in_use;
-        // Unencrypted frames are accepted only from this address, and the peer may be the first to validate it.
+        // Unencrypted frames are accepted only from this address, and the peer may be the first to
+        // validate it.
         let remote = in_use
             .direct
             .or(in_use.sleeve)
@@ -260,21 +263,23 @@ impl Peer {
             .sleeve
             .and_then(|id| Some((id, self.prober.get(id)?)))
         {
-            None => (Transport::Udp, full, self.sleeve_payload(full)),
+            None => (SleeveTransport::Udp, full, self.sleeve_payload(full)),
             Some((PathId::Tcp, _)) => (
-                Transport::Tcp,
+                SleeveTransport::Tcp,
                 full,
                 self.sleeve_payload(full).max(STREAM_PAYLOAD),
             ),
-            Some((PathId::Relay(_), _)) => (Transport::Relay, full, self.sleeve_payload(full)),
+            Some((PathId::Relay(_), _)) => {
+                (SleeveTransport::Relay, full, self.sleeve_payload(full))
+            }
             Some((_, path)) if self.tcp().is_some() || path.mtu.found() == Some(full) => (
-                Transport::Udp,
+                SleeveTransport::Udp,
                 path.mtu.expected(),
                 self.sleeve_payload(path.mtu.expected()),
             ),
             // Containers keep the MTU that they had through the relay.
             Some((_, path)) => (
-                Transport::MtuLimited,
+                SleeveTransport::MtuLimited,
                 full,
                 self.sleeve_payload(path.mtu.expected()).min(SAFE_PAYLOAD),
             ),
@@ -285,7 +290,7 @@ impl Peer {
                 self.local_for(remote)
             }),
             remote,
-            limits: Limits {
+            limits: SleeveLimits {
                 mtu,
                 max_payload,
                 fragmentation: false,
@@ -294,9 +299,9 @@ impl Peer {
         }
     }
 
-    fn compute_adjacency(&self, host: &Host) -> Adjacency {
+    fn compute_adjacency(&self, host: &LocalHostState) -> Adjacency {
         let tries_fast_path = self.fast_path_obstacle(host).is_none()
-            && self.tunnels().and_then(Tunnels::refusal).is_none();
+            && self.tunnels().and_then(SessionTunnels::refusal).is_none();
 
         let first_choice = if self.is_encrypted {
             PathId::Esp(Encapsulation::Native)
@@ -347,7 +352,7 @@ impl Peer {
         }
     }
 
-    fn compute_reflexive(&self, host: &Host) -> Vec<ReflexiveAddress> {
+    fn compute_reflexive(&self, host: &LocalHostState) -> Vec<ReflexiveAddress> {
         let Some(connection) = self.tcp() else {
             return Vec::new();
         };
@@ -376,7 +381,7 @@ impl Peer {
     }
 
     /// Tells sleeve's threads what has changed.
-    fn update_sleeve(&mut self, host: &mut Host) {
+    fn update_sleeve(&mut self, host: &mut LocalHostState) {
         let state = self.sleeve_state(host);
         if let Some(session) = self
             .sessions
@@ -391,7 +396,7 @@ impl Peer {
     }
 
     /// Tells the rest of the daemon what has changed.
-    fn publish(&mut self, cx: &mut Context<'_>) {
+    fn publish(&mut self, cx: &mut PathContext<'_>) {
         self.update_sleeve(cx.host);
 
         let adjacency = self.compute_adjacency(cx.host);

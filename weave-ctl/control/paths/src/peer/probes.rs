@@ -1,21 +1,23 @@
-//! Probes on the wire: each leaves by the transport that it tests, and so does its reply (wire.md 14.4).
+//! Probes on the wire: each leaves by the transport that it tests, and so does its reply (wire.md
+//! 14.4).
 //!
-//! The prober decides when to probe; this module sends the probes and handles those that arrive. Each carries a token made from the
-//! session's secret and a small payload, by which the receiver recognises the session and the sender recognises its reply.
+//! The prober decides when to probe; this module sends the probes and handles those that arrive.
+//! Each carries a token made from the session's secret and a small payload, by which the receiver
+//! recognises the session and the sender recognises its reply.
 
 use std::net::SocketAddr;
 
 use weave_common::{Heartbeat, ip_addr};
 
-use super::Peer;
+use super::WeavePeer;
 use super::connection::HopCount;
-use super::session::Session;
+use super::session::PeerSession;
 use crate::esp::Encapsulation;
 use crate::gatherer::LOW_TTLS;
-use crate::host::{Context, Host};
-use crate::message::Message;
-use crate::prober::{NONCE_BITS, Path, PathId};
-use crate::sleeve::{Probe, Route};
+use crate::host::{LocalHostState, PathContext};
+use crate::message::PathMessage;
+use crate::prober::{NONCE_BITS, PathId, ProbedPath};
+use crate::sleeve::{Probe, SleeveRoute};
 use crate::{KernelCommand, PathCommand, PathOutput, SleeveCommand, heartbeat};
 
 /// Token bit that marks a reply on the fast path, whose heartbeats have no field for that.
@@ -27,7 +29,7 @@ const HOP_COUNT: u32 = VARIANT;
 /// Number of bits that a token carries. The others must match the session's secret.
 const PAYLOAD_BITS: u32 = NONCE_BITS + 2;
 
-impl Session {
+impl PeerSession {
     fn token(&self, payload: u32) -> u64 {
         self.secret ^ u64::from(payload)
     }
@@ -40,8 +42,8 @@ impl Session {
     }
 }
 
-impl Peer {
-    pub(super) fn send_due_probes(&mut self, cx: &mut Context<'_>) {
+impl WeavePeer {
+    pub(super) fn send_due_probes(&mut self, cx: &mut PathContext<'_>) {
         for request in self.prober.poll(&mut cx.clock, &mut cx.host.secrets) {
             let is_unvalidated = self
                 .prober
@@ -54,7 +56,11 @@ impl Peer {
                 continue;
             }
 
-            if self.prober.get(request.path).is_some_and(Path::is_suspect) {
+            if self
+                .prober
+                .get(request.path)
+                .is_some_and(ProbedPath::is_suspect)
+            {
                 cx.host.suspect_relays.extend(request.path.relay());
             }
 
@@ -77,7 +83,7 @@ impl Peer {
     }
 
     /// Sends a probe that passes only `ttl` - 1 routers.
-    pub(super) fn send_with_ttl(&self, host: &mut Host, to: SocketAddr, ttl: u8) {
+    pub(super) fn send_with_ttl(&self, host: &mut LocalHostState, to: SocketAddr, ttl: u8) {
         if let Some(session) = &self.sessions.current {
             let probe = Probe {
                 token: session.token(HOP_COUNT | u32::from(ttl)),
@@ -87,17 +93,23 @@ impl Peer {
         }
     }
 
-    fn send_probe(&self, host: &mut Host, path: PathId, mut probe: Probe, ttl: Option<u8>) {
+    fn send_probe(
+        &self,
+        host: &mut LocalHostState,
+        path: PathId,
+        mut probe: Probe,
+        ttl: Option<u8>,
+    ) {
         let Some(session) = &self.sessions.current else {
             return;
         };
 
         probe.tunnels = self.tunnels().map_or(0, |tunnels| tunnels.bits(path));
         let route = match path {
-            PathId::Udp(address) => Route::Udp(address),
-            PathId::Tcp => Route::Tcp,
-            PathId::Relay(relay) => Route::Relay(relay),
-            _ => return self.send(host, Message::Probe(probe)),
+            PathId::Udp(address) => SleeveRoute::Udp(address),
+            PathId::Tcp => SleeveRoute::Tcp,
+            PathId::Relay(relay) => SleeveRoute::Relay(relay),
+            _ => return self.send(host, PathMessage::Probe(probe)),
         };
 
         let local = path.udp_address().map(|address| self.local_for(address));
@@ -112,7 +124,7 @@ impl Peer {
 
     fn send_heartbeat(
         &self,
-        cx: &mut Context<'_>,
+        cx: &mut PathContext<'_>,
         id: PathId,
         payload: u32,
         size: u16,
@@ -154,7 +166,7 @@ impl Peer {
     }
 
     /// Handles a probe or a reply that has arrived by sleeve or through the mesh.
-    pub(crate) fn on_probe(&mut self, cx: &mut Context<'_>, path: PathId, probe: Probe) {
+    pub(crate) fn on_probe(&mut self, cx: &mut PathContext<'_>, path: PathId, probe: Probe) {
         self.confirm_pending(cx, |session| session.payload(probe.token).is_some());
         let Some(payload) = self.payload_of(probe.token) else {
             if path == PathId::Mesh {
@@ -169,7 +181,8 @@ impl Peer {
             }
             self.learn_address(cx, address);
             if !self.is_encrypted {
-                // The reply releases the peer's held frames, so sleeve must accept their source first.
+                // The reply releases the peer's held frames, so sleeve must accept their source
+                // first.
                 self.update_sleeve(cx.host);
             }
         }
@@ -214,7 +227,7 @@ impl Peer {
 
     fn on_udp_reply(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut PathContext<'_>,
         address: SocketAddr,
         nonce: u32,
         observed: Option<SocketAddr>,
@@ -275,7 +288,7 @@ impl Peer {
     }
 
     /// Handles a probe or a reply that has arrived on the fast path.
-    pub(crate) fn on_heartbeat(&mut self, cx: &mut Context<'_>, heartbeat: &Heartbeat) {
+    pub(crate) fn on_heartbeat(&mut self, cx: &mut PathContext<'_>, heartbeat: &Heartbeat) {
         let Some(payload) = self.payload_of(heartbeat.conn_uid) else {
             return;
         };
@@ -309,8 +322,9 @@ impl Peer {
         }
     }
 
-    /// Adopts the source address of an unencrypted heartbeat. Returns `false` if the fast path cannot use that address.
-    fn follow_vxlan_source(&mut self, host: &mut Host, heartbeat: &Heartbeat) -> bool {
+    /// Adopts the source address of an unencrypted heartbeat. Returns `false` if the fast path
+    /// cannot use that address.
+    fn follow_vxlan_source(&mut self, host: &mut LocalHostState, heartbeat: &Heartbeat) -> bool {
         let Some(connection) = &mut self.connection else {
             return false;
         };

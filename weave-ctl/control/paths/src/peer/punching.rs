@@ -1,22 +1,23 @@
-//! Hole punching: both ends exchange their addresses, and probe them at the same time (wire.md 14.4).
+//! Hole punching: both ends exchange their addresses, and probe them at the same time (wire.md
+//! 14.4).
 //!
 //! # States
-//! A host that wants a direct path, or a better one, *calls* until the peer is ready. Both then make an *attempt*, which is
-//! followed by a pause that doubles each time.
+//! A host that wants a direct path, or a better one, *calls* until the peer is ready. Both then
+//! make an *attempt*, which is followed by a pause that doubles each time.
 //!
 //! # Invariants
 //! - No probe reaches the peer's router before the peer has opened it.
 
 use std::time::Duration;
 
-use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 use weave_types::Now;
 use weave_types::path_table::RelayReason;
 
-use super::Peer;
+use super::WeavePeer;
 use crate::gatherer::MAX_CANDIDATES;
-use crate::host::{Context, Host};
-use crate::message::{Candidates, Message, Nat, PunchStep};
+use crate::host::{LocalHostState, PathContext};
+use crate::message::{Nat, PathMessage, PunchCandidates, PunchStep};
 use crate::prober::PathId;
 
 /// Time that TCP gets to connect an idle pair.
@@ -29,21 +30,21 @@ const SLOW_ATTEMPT: Duration = Duration::from_secs(15);
 const RECALL: Duration = Duration::from_millis(500);
 /// Duration of an attempt.
 const ATTEMPT: Duration = Duration::from_millis(1500);
-/// Pause after the first attempt. A probe that arrives too early occupies the port in a Linux router for 30 s, and each further
-/// one would prolong that.
+/// Pause after the first attempt. A probe that arrives too early occupies the port in a Linux
+/// router for 30 s, and each further one would prolong that.
 const FIRST_PAUSE: Duration = Duration::from_secs(35);
 /// Number of times that the pause doubles with traffic, and without.
 const ACTIVE_DOUBLINGS: u32 = 3;
 const IDLE_DOUBLINGS: u32 = 6;
 /// Limit for a peer's messages, each of which may name new addresses.
-const MESSAGES: Rate = Rate {
+const MESSAGES: RefillRate = RefillRate {
     burst: 9,
     every: Duration::from_secs(1),
 };
 
 /// State of hole punching with one peer.
 #[derive(Debug, Default)]
-pub(super) struct Punching {
+pub(super) struct HolePunching {
     resumed_at: Now,
     attempted_at: Option<Now>,
     /// Number of attempts before the latest.
@@ -56,7 +57,7 @@ pub(super) struct Punching {
     messages: TokenBucket,
 }
 
-impl Punching {
+impl HolePunching {
     /// Ends the pause, because the outcome may be different now.
     pub(super) fn resume(&mut self, now: Now) {
         *self = Self {
@@ -66,9 +67,10 @@ impl Punching {
         };
     }
 
-    /// Returns whether it is too early to call or to answer. Without its reflexive address this host cannot tell the peer what
-    /// to open, and with a guessed TTL its own opening probe may reach the peer's router.
-    fn awaits_gathering(&self, cx: &mut Context<'_>) -> bool {
+    /// Returns whether it is too early to call or to answer. Without its reflexive address this
+    /// host cannot tell the peer what to open, and with a guessed TTL its own opening probe may
+    /// reach the peer's router.
+    fn awaits_gathering(&self, cx: &mut PathContext<'_>) -> bool {
         cx.host.gatherer.is_gathering()
             && !cx.clock.has_reached(self.resumed_at + GATHERING_TIMEOUT)
     }
@@ -78,13 +80,14 @@ impl Punching {
     }
 }
 
-impl Peer {
+impl WeavePeer {
     pub(crate) fn resume_punching(&mut self, now: Now) {
         self.punching.resume(now);
     }
 
-    /// Probes all known addresses of a neighbour that has gone silent under traffic. No call would reach it.
-    pub(super) fn seek_silent_neighbour(&mut self, cx: &Context<'_>) {
+    /// Probes all known addresses of a neighbour that has gone silent under traffic. No call would
+    /// reach it.
+    pub(super) fn seek_silent_neighbour(&mut self, cx: &PathContext<'_>) {
         let now = cx.now();
         let is_silent = self
             .prober
@@ -105,7 +108,7 @@ impl Peer {
     }
 
     /// Calls the peer if the pair lacks a good direct path.
-    pub(super) fn seek_direct_path(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn seek_direct_path(&mut self, cx: &mut PathContext<'_>) {
         if !self.is_encrypted || cx.host.gatherer.is_hidden || !self.has_sleeve(cx.host) {
             return;
         }
@@ -148,16 +151,16 @@ impl Peer {
         }
     }
 
-    fn send_candidates(&self, host: &mut Host, step: PunchStep) {
+    fn send_candidates(&self, host: &mut LocalHostState, step: PunchStep) {
         let candidates = host.gatherer.candidates();
-        self.send(host, Message::Candidates(step, candidates));
+        self.send(host, PathMessage::Candidates(step, candidates));
     }
 
     pub(super) fn on_candidates(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut PathContext<'_>,
         step: PunchStep,
-        theirs: Candidates,
+        theirs: PunchCandidates,
     ) {
         let now = cx.now();
         if !self.is_encrypted
@@ -216,7 +219,7 @@ impl Peer {
     }
 
     /// Returns why frames do not take a direct path; `None` if they do.
-    pub(crate) fn relay_reason(&self, now: Now, host: &Host) -> Option<RelayReason> {
+    pub(crate) fn relay_reason(&self, now: Now, host: &LocalHostState) -> Option<RelayReason> {
         let is_direct = self
             .selected()
             .map_or(self.tcp().is_some(), PathId::is_direct);

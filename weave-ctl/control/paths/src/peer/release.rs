@@ -1,35 +1,37 @@
 //! Release of a session that neither end uses, in a partial mesh (wire.md 14.9).
 //!
-//! A host knows only what it sends, so both ends have to agree: an idle one says so, and the other releases the session if it is
-//! idle too.
+//! A host knows only what it sends, so both ends have to agree: an idle one says so, and the other
+//! releases the session if it is idle too.
 //!
 //! # Invariants
-//! - A released session accepts frames for as long as a replaced one does, so those that cross the messages are not lost.
+//! - A released session accepts frames for as long as a replaced one does, so those that cross the
+//!   messages are not lost.
 
 use std::time::Duration;
 
-use super::Peer;
-use crate::host::Context;
-use crate::message::Message;
+use super::WeavePeer;
+use crate::host::PathContext;
+use crate::message::PathMessage;
 
-/// Age at which a session may be offered for release. The responder of a key exchange has yet to get the first frame.
+/// Age at which a session may be offered for release. The responder of a key exchange has yet to
+/// get the first frame.
 const MIN_AGE: Duration = Duration::from_secs(10);
 /// Interval between offers, which may get lost.
 const REPEAT: Duration = Duration::from_secs(60);
 
-impl Peer {
+impl WeavePeer {
     /// Returns whether this host has a reason of its own to keep a session.
-    pub(super) fn is_wanted(&self, cx: &Context<'_>) -> bool {
+    pub(super) fn is_wanted(&self, cx: &PathContext<'_>) -> bool {
         self.has_connection() || cx.host.wants_session(cx.mesh, self.name)
     }
 
     /// Returns whether nothing is left for which the peer has to be remembered.
-    pub(crate) fn is_spent(&self, cx: &Context<'_>) -> bool {
+    pub(crate) fn is_spent(&self, cx: &PathContext<'_>) -> bool {
         self.sessions.is_empty() && !self.is_wanted(cx)
     }
 
     /// Tells the peer that this host does not need the session.
-    pub(super) fn offer_release(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn offer_release(&mut self, cx: &mut PathContext<'_>) {
         let Some(session) = &self.sessions.current else {
             return;
         };
@@ -45,19 +47,19 @@ impl Peer {
         if cx.clock.has_reached(due) {
             self.offered_release_at = Some(cx.now());
             cx.clock.wake_at(cx.now() + REPEAT);
-            self.send(cx.host, Message::Idle);
+            self.send(cx.host, PathMessage::Idle);
         }
     }
 
-    pub(super) fn on_idle(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn on_idle(&mut self, cx: &mut PathContext<'_>) {
         if !self.is_wanted(cx) {
             self.release(cx);
-            self.send(cx.host, Message::Released);
+            self.send(cx.host, PathMessage::Released);
         }
     }
 
     /// Handles the notice that the peer has no session: it has released it, or has restarted.
-    pub(super) fn on_released(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn on_released(&mut self, cx: &mut PathContext<'_>) {
         if self.is_wanted(cx) {
             self.sessions.renew(cx.now());
         } else {
@@ -66,15 +68,15 @@ impl Peer {
     }
 
     /// Handles a probe in a session that this host does not have.
-    pub(super) fn on_unknown_session(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn on_unknown_session(&mut self, cx: &mut PathContext<'_>) {
         if self.sessions.current.is_none() && !self.is_wanted(cx) {
             // No key exchange of this host will tell the peer.
-            self.send(cx.host, Message::Released);
+            self.send(cx.host, PathMessage::Released);
         }
         self.sessions.on_unknown_session(cx.now());
     }
 
-    fn release(&mut self, cx: &mut Context<'_>) {
+    fn release(&mut self, cx: &mut PathContext<'_>) {
         if self.sessions.current.is_none() {
             return;
         }

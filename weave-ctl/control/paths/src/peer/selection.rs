@@ -1,7 +1,7 @@
 //! The addresses and relays in a peer's table, and the selection of the paths to use.
 //!
-//! The methods here keep the list of UDP addresses and relays up to date, schedule the surveys that compare routes, and pass the
-//! eligible paths to the ranking.
+//! The methods here keep the list of UDP addresses and relays up to date, schedule the surveys that
+//! compare routes, and pass the eligible paths to the ranking.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -10,11 +10,11 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 use weave_types::socket_address::is_private;
 
-use super::Peer;
-use crate::host::Context;
+use super::WeavePeer;
+use crate::host::PathContext;
 use crate::prober::quality::{MAX_OUTCOMES, MIN_OUTCOMES, ROUND_TRIPS};
-use crate::prober::{InUse, Path, PathId, Prober};
-use crate::ranking::{self, Choice, Contender};
+use crate::prober::{PathId, PathsInUse, ProbedPath, Prober};
+use crate::ranking::{self, PathChoice, PathContender};
 
 /// Number of relays that are compared. As many again may be down.
 const MAX_RELAYS: usize = 3;
@@ -24,36 +24,37 @@ const MTU_TOLERANCE: u16 = 128;
 const MIN_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_SURVEY_INTERVAL: Duration = Duration::from_secs(160);
 
-/// State of the ranking for each field of [`InUse`].
+/// State of the ranking for each field of [`PathsInUse`].
 #[derive(Debug, Default)]
-pub(super) struct Choices {
-    direct: Choice,
-    sleeve: Choice,
-    frames: Choice,
+pub(super) struct PathChoices {
+    direct: PathChoice,
+    sleeve: PathChoice,
+    frames: PathChoice,
 }
 
 /// Schedule of the *surveys*, which measure all routes side by side while frames take a poor one.
 #[derive(Debug, Default)]
-pub(super) struct Surveys {
+pub(super) struct SurveySchedule {
     latest: Option<Now>,
     interval: Duration,
     /// Cost of the path in use at the latest survey.
     cost: Duration,
 }
 
-impl Surveys {
+impl SurveySchedule {
     /// Allows a survey at once, because there is a new route.
     pub(super) fn bring_forward(&mut self) {
         *self = Self::default();
     }
 }
 
-fn cost(path: &Path) -> Duration {
+fn cost(path: &ProbedPath) -> Duration {
     path.quality.recent().unwrap_or_default() + ranking::LOSS_WEIGHT * path.quality.certain_loss()
 }
 
-/// Returns whether a path of the kernel carries much less than sleeve does, which suggests a fault of its own.
-pub(super) fn is_too_narrow(prober: &Prober, path: &Path) -> bool {
+/// Returns whether a path of the kernel carries much less than sleeve does, which suggests a fault
+/// of its own.
+pub(super) fn is_too_narrow(prober: &Prober, path: &ProbedPath) -> bool {
     let direct = prober.in_use.direct.and_then(|id| prober.get(id));
     let by_sleeve = direct
         .filter(|direct| !direct.mtu.is_suspect())
@@ -89,7 +90,7 @@ fn is_eligible(prober: &Prober, id: PathId) -> bool {
     }
 }
 
-impl Peer {
+impl WeavePeer {
     pub(super) fn address_of(&self, id: PathId) -> Option<SocketAddr> {
         match id {
             PathId::Bypass | PathId::Vxlan => Some(self.underlay()?.remote),
@@ -100,7 +101,8 @@ impl Peer {
         }
     }
 
-    /// Returns the source address for packets to an address. It is unspecified where the route decides.
+    /// Returns the source address for packets to an address. It is unspecified where the route
+    /// decides.
     pub(super) fn local_for(&self, remote: SocketAddr) -> IpAddr {
         let connection = if self.is_encrypted {
             self.tcp_at(remote)
@@ -115,7 +117,7 @@ impl Peer {
     }
 
     /// Probes an address, even if it has failed before.
-    pub(super) fn try_address(&mut self, cx: &Context<'_>, address: SocketAddr) {
+    pub(super) fn try_address(&mut self, cx: &PathContext<'_>, address: SocketAddr) {
         let id = PathId::Udp(address);
         if let Some(path) = self
             .prober
@@ -129,14 +131,15 @@ impl Peer {
         self.prober.check(cx.now(), id);
     }
 
-    pub(super) fn learn_address(&mut self, cx: &Context<'_>, address: SocketAddr) {
+    pub(super) fn learn_address(&mut self, cx: &PathContext<'_>, address: SocketAddr) {
         if cx.host.config.has_sleeve {
             self.prober.insert_address(cx.now(), address);
         }
     }
 
-    /// Probes the public addresses of a neighbour on a private network. The replies may show this host's own.
-    pub(crate) fn try_public_addresses(&mut self, cx: &Context<'_>) {
+    /// Probes the public addresses of a neighbour on a private network. The replies may show this
+    /// host's own.
+    pub(crate) fn try_public_addresses(&mut self, cx: &PathContext<'_>) {
         for address in cx.mesh.addresses_of(self.name) {
             if !is_private(address.ip()) && cx.host.gatherer.may_probe(&address) {
                 self.try_address(cx, address);
@@ -152,7 +155,7 @@ impl Peer {
     }
 
     /// Brings the UDP paths in line with the connection and its route.
-    pub(super) fn list_addresses(&mut self, cx: &Context<'_>) {
+    pub(super) fn list_addresses(&mut self, cx: &PathContext<'_>) {
         let best = self.prober.in_use.direct.and_then(PathId::udp_address);
         if best.is_some() {
             self.prober.remove_if(|_, path| path.is_obsolete(cx.now()));
@@ -195,7 +198,7 @@ impl Peer {
     }
 
     /// Removes relays that are gone, and adds some while the direct path is missing or in question.
-    pub(super) fn list_relays(&mut self, cx: &Context<'_>) {
+    pub(super) fn list_relays(&mut self, cx: &PathContext<'_>) {
         let is_needed = self.needs_relay(cx.now());
         let name = self.name;
         self.prober.remove_if(|id, path| {
@@ -208,7 +211,7 @@ impl Peer {
         }
     }
 
-    fn add_relays(&mut self, cx: &Context<'_>) {
+    fn add_relays(&mut self, cx: &PathContext<'_>) {
         let listed = self
             .prober
             .iter()
@@ -242,7 +245,7 @@ impl Peer {
     }
 
     /// Starts a survey if one is due. They become rarer, unless the path in use gets much worse.
-    pub(super) fn survey(&mut self, cx: &Context<'_>) -> Option<()> {
+    pub(super) fn survey(&mut self, cx: &PathContext<'_>) -> Option<()> {
         let now = cx.now();
         let id = self.prober.in_use.frames?;
         if !self.is_encrypted || !self.prober.is_active(now) {
@@ -279,7 +282,7 @@ impl Peer {
         }
 
         self.add_relays(cx);
-        self.surveys = Surveys {
+        self.surveys = SurveySchedule {
             latest: Some(now),
             interval: (2 * interval).clamp(MIN_SURVEY_INTERVAL, MAX_SURVEY_INTERVAL),
             cost,
@@ -297,22 +300,23 @@ impl Peer {
     }
 
     /// Returns the working paths that can carry frames.
-    fn working_paths(&self) -> impl Iterator<Item = (PathId, &Path)> {
+    fn working_paths(&self) -> impl Iterator<Item = (PathId, &ProbedPath)> {
         self.prober
             .iter()
             .filter(|(id, path)| *id != PathId::Mesh && path.is_working())
     }
 
-    /// Returns the remote IP address and the relay of a path. Paths that agree in both take the same route.
+    /// Returns the remote IP address and the relay of a path. Paths that agree in both take the
+    /// same route.
     fn route_identity(&self, id: PathId) -> (Option<IpAddr>, Option<PeerName>) {
         (self.address_of(id).map(|address| address.ip()), id.relay())
     }
 
-    fn contenders(&self, is_admitted: impl Fn(PathId) -> bool) -> Vec<Contender<'_>> {
+    fn contenders(&self, is_admitted: impl Fn(PathId) -> bool) -> Vec<PathContender<'_>> {
         self.prober
             .iter()
             .filter(|(id, _)| is_admitted(*id) && is_eligible(&self.prober, *id))
-            .map(|(id, path)| Contender {
+            .map(|(id, path)| PathContender {
                 id,
                 address: self.address_of(id).map(|address| address.ip()),
                 is_suspect: path.is_suspect(),
@@ -321,8 +325,8 @@ impl Peer {
             .collect()
     }
 
-    /// Selects the best address, then the best path of sleeve, then the best path of all. While none works, the last one stays
-    /// selected: it may be the first to recover.
+    /// Selects the best address, then the best path of sleeve, then the best path of all. While
+    /// none works, the last one stays selected: it may be the first to recover.
     pub(super) fn select(&mut self, now: Now) {
         let before = self.prober.in_use;
         let mut choices = std::mem::take(&mut self.choices);
@@ -347,7 +351,7 @@ impl Peer {
             .or(self.if_listed(before.sleeve))
             .or_else(|| before.sleeve.and(self.last_answered_address()));
         let frames = frames.or(self.if_listed(before.frames)).or(sleeve);
-        self.prober.in_use = InUse {
+        self.prober.in_use = PathsInUse {
             frames,
             sleeve,
             direct,
@@ -373,7 +377,7 @@ impl Peer {
 }
 
 /// Returns whether the topology suggests that fragments for a peer get there through a relay.
-fn can_relay(cx: &Context<'_>, relay: PeerName, peer: PeerName) -> bool {
+fn can_relay(cx: &PathContext<'_>, relay: PeerName, peer: PeerName) -> bool {
     let is_adjacent = cx
         .mesh
         .peer(relay)

@@ -1,23 +1,25 @@
 //! The sessions of a peer, and their renewal (wire.md 14.2).
 //!
 //! # States
-//! The responder of a key exchange keeps the new session *pending* until a probe shows that the initiator has it too. It is then
-//! *current*, and the one that it replaces is *retired* for [`LINGER`].
+//! The responder of a key exchange keeps the new session *pending* until a probe shows that the
+//! initiator has it too. It is then *current*, and the one that it replaces is *retired* for
+//! [`LINGER`].
 //!
 //! # Invariants
-//! - Frames are sent only in the current session, but accepted in all three kinds, so that a renewal loses none.
+//! - Frames are sent only in the current session, but accepted in all three kinds, so that a
+//!   renewal loses none.
 //! - A session that cannot be renewed ends.
 
 use std::time::Duration;
 
 use weave_types::Now;
 
-use super::Peer;
+use super::WeavePeer;
 use super::connection::HopCount;
-use super::tunnels::Tunnels;
-use crate::host::{Context, Host};
-use crate::key_exchange::{Agreement, Flight, KeyExchange, Parameters, Step};
-use crate::message::Message;
+use super::tunnels::SessionTunnels;
+use crate::host::{LocalHostState, PathContext};
+use crate::key_exchange::{Flight, KeyAgreement, KeyExchange, KeyExchangeStep, SessionParameters};
+use crate::message::PathMessage;
 use crate::mtu::MIN_MTU;
 use crate::prober::PathId;
 use crate::sleeve::{self, PathState, SleeveConnection};
@@ -27,7 +29,8 @@ use crate::{KernelCommand, NewConnection, SessionId, SleeveCommand};
 const LINGER: Duration = Duration::from_secs(10);
 /// Maximum number of such sessions.
 const MAX_RETIRED: usize = 4;
-/// Bits that are set in each tag. All tokens then have the same length in JSON, so that a simulation repeats.
+/// Bits that are set in each tag. All tokens then have the same length in JSON, so that a
+/// simulation repeats.
 const TAG_BITS: u32 = 0xc000_0000;
 /// Age below which no session is renewed, so that a lasting fault causes no storm of handshakes.
 const MIN_AGE: Duration = Duration::from_secs(1);
@@ -37,13 +40,13 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
 const FOLLOWER_DELAY: Duration = Duration::from_secs(2);
 
 /// Keys and settings that a pair of daemons has agreed on.
-pub(super) struct Session {
+pub(super) struct PeerSession {
     pub(super) id: SessionId,
     /// Number that only the two ends know. The tokens of probes derive from it.
     pub(super) secret: u64,
-    pub(super) theirs: Parameters,
+    pub(super) theirs: SessionParameters,
     /// `None` without encryption.
-    pub(super) tunnels: Option<Tunnels>,
+    pub(super) tunnels: Option<SessionTunnels>,
     /// Path state that sleeve's threads got last.
     pub(super) state: PathState,
     pub(super) since: Now,
@@ -52,15 +55,15 @@ pub(super) struct Session {
 }
 
 /// All sessions with one peer.
-pub(super) struct Sessions {
-    pub(super) current: Option<Session>,
-    pending: Option<Session>,
+pub(super) struct PeerSessions {
+    pub(super) current: Option<PeerSession>,
+    pending: Option<PeerSession>,
     /// Each with the time at which it ends, oldest first.
     retired: Vec<(SessionId, Now)>,
     exchange: KeyExchange,
 }
 
-impl Sessions {
+impl PeerSessions {
     pub(super) fn new(exchange: KeyExchange) -> Self {
         Self {
             current: None,
@@ -93,7 +96,8 @@ impl Sessions {
         }
     }
 
-    /// Handles a probe in a session that this host does not have. Unless it is a late one, the two ends disagree.
+    /// Handles a probe in a session that this host does not have. Unless it is a late one, the two
+    /// ends disagree.
     pub(super) fn on_unknown_session(&mut self, now: Now) {
         if self
             .current
@@ -105,17 +109,17 @@ impl Sessions {
     }
 }
 
-fn remove(host: &mut Host, id: SessionId) {
+fn remove(host: &mut LocalHostState, id: SessionId) {
     host.owners.remove(&id);
     host.sleeve(SleeveCommand::Remove(id));
 }
 
-impl Peer {
+impl WeavePeer {
     pub(super) fn open_plain_session(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut PathContext<'_>,
         new: &NewConnection<'_>,
-        theirs: Parameters,
+        theirs: SessionParameters,
     ) {
         let id = SessionId::Connection(new.conn);
         let state = self.sleeve_state(cx.host);
@@ -129,7 +133,7 @@ impl Peer {
         };
         cx.host.sleeve(SleeveCommand::Add(connection, state));
 
-        self.sessions.current = Some(Session {
+        self.sessions.current = Some(PeerSession {
             id,
             secret: new.conn_uid,
             theirs,
@@ -141,7 +145,7 @@ impl Peer {
     }
 
     /// Starts key exchanges, and ends old sessions.
-    pub(super) fn maintain_sessions(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn maintain_sessions(&mut self, cx: &mut PathContext<'_>) {
         if !self.is_encrypted {
             return;
         }
@@ -168,7 +172,7 @@ impl Peer {
         self.take_steps(cx, steps);
     }
 
-    fn expire_sessions(&mut self, cx: &mut Context<'_>) {
+    fn expire_sessions(&mut self, cx: &mut PathContext<'_>) {
         let retired = &mut self.sessions.retired;
         while let Some(&(id, until)) = retired.first()
             && (retired.len() > MAX_RETIRED || cx.clock.has_reached(until))
@@ -187,7 +191,7 @@ impl Peer {
         }
     }
 
-    fn needs_session(&mut self, cx: &mut Context<'_>) -> bool {
+    fn needs_session(&mut self, cx: &mut PathContext<'_>) -> bool {
         if !self.is_reachable() {
             return false;
         }
@@ -224,7 +228,7 @@ impl Peer {
         cx.clock.has_reached(since + MIN_AGE)
     }
 
-    pub(super) fn on_flight(&mut self, cx: &mut Context<'_>, flight: Flight) {
+    pub(super) fn on_flight(&mut self, cx: &mut PathContext<'_>, flight: Flight) {
         if self.is_encrypted
             && let Some(credentials) = &cx.host.credentials
         {
@@ -236,22 +240,22 @@ impl Peer {
         }
     }
 
-    fn take_steps(&mut self, cx: &mut Context<'_>, steps: Vec<Step>) {
+    fn take_steps(&mut self, cx: &mut PathContext<'_>, steps: Vec<KeyExchangeStep>) {
         for step in steps {
             match step {
-                Step::Send(flight) => self.send(cx.host, Message::Flight(flight)),
-                Step::Agreed(agreement) => self.on_agreement(cx, agreement),
+                KeyExchangeStep::Send(flight) => self.send(cx.host, PathMessage::Flight(flight)),
+                KeyExchangeStep::Agreed(agreement) => self.on_agreement(cx, agreement),
             }
         }
     }
 
-    fn on_agreement(&mut self, cx: &mut Context<'_>, agreement: Agreement) {
+    fn on_agreement(&mut self, cx: &mut PathContext<'_>, agreement: KeyAgreement) {
         let mut theirs = agreement.theirs;
         theirs.mtu = theirs.mtu.max(MIN_MTU as u16);
         let id = cx.host.new_session_id(self.name);
         let state = self.sleeve_state(cx.host);
 
-        let keys = sleeve::Session {
+        let keys = sleeve::SleeveEncryption {
             key: agreement.sleeve_key,
             outbound: agreement.is_initiator,
             aes_gcm: cx.host.config.has_aes && theirs.aes,
@@ -266,11 +270,11 @@ impl Peer {
         };
         cx.host.sleeve(SleeveCommand::Add(connection, state));
 
-        let session = Session {
+        let session = PeerSession {
             id,
             secret: u64::from(agreement.tag | TAG_BITS) << 32,
             theirs,
-            tunnels: Some(Tunnels::new(agreement.esp_secret)),
+            tunnels: Some(SessionTunnels::new(agreement.esp_secret)),
             state,
             since: cx.now(),
             expires: None,
@@ -289,15 +293,15 @@ impl Peer {
     /// Makes the pending session current, if the peer has been seen to use it.
     pub(super) fn confirm_pending(
         &mut self,
-        cx: &mut Context<'_>,
-        is_used: impl Fn(&Session) -> bool,
+        cx: &mut PathContext<'_>,
+        is_used: impl Fn(&PeerSession) -> bool,
     ) {
         if let Some(session) = self.sessions.pending.take_if(|session| is_used(session)) {
             self.adopt(cx, session);
         }
     }
 
-    fn adopt(&mut self, cx: &mut Context<'_>, session: Session) {
+    fn adopt(&mut self, cx: &mut PathContext<'_>, session: PeerSession) {
         let now = cx.now();
         self.start_handover(cx);
 
@@ -321,27 +325,27 @@ impl Peer {
     }
 
     /// Stops sending in the current session.
-    pub(super) fn retire_session(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn retire_session(&mut self, cx: &mut PathContext<'_>) {
         if let Some(old) = self.sessions.current.take() {
             cx.host.kernel(KernelCommand::Close(old.id));
             self.sessions.retired.push((old.id, cx.now() + LINGER));
         }
     }
 
-    fn drop_pending(&mut self, host: &mut Host) {
+    fn drop_pending(&mut self, host: &mut LocalHostState) {
         if let Some(session) = self.sessions.pending.take() {
             remove(host, session.id);
         }
     }
 
     /// Replaces keys that rest only on the password, now that the cluster has host keys.
-    pub(crate) fn reauthenticate(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn reauthenticate(&mut self, cx: &mut PathContext<'_>) {
         self.drop_pending(cx.host);
         self.sessions.exchange = KeyExchange::new(cx.host.config.name, self.name);
         self.sessions.renew_by(cx.now() + 3 * LINGER);
     }
 
-    pub(super) fn end_sessions(&mut self, host: &mut Host) {
+    pub(super) fn end_sessions(&mut self, host: &mut LocalHostState) {
         self.drop_pending(host);
         for (id, _) in self.sessions.retired.drain(..) {
             remove(host, id);

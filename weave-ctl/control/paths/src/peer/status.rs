@@ -6,29 +6,29 @@ use weave_types::Now;
 use weave_types::fallback::{Fallback, HeartbeatProblem};
 use weave_types::path_table::{PathEntry, PathHealth};
 
-use super::Peer;
+use super::WeavePeer;
 use super::selection::is_too_narrow;
-use super::tunnels::Tunnels;
+use super::tunnels::SessionTunnels;
 use crate::esp::Encapsulation;
 use crate::forwarding::Overlay;
-use crate::host::{Context, Host};
-use crate::prober::{Path, PathId};
+use crate::host::{LocalHostState, PathContext};
+use crate::prober::{PathId, ProbedPath};
 use crate::sleeve::SLEEVE;
 use crate::{FASTDP, PathStatus, StackBypass};
 
 /// Silence on all paths, beyond two round trips, after which none is reported as working.
 const SILENCE: Duration = Duration::from_secs(2);
 
-fn problem(path: Option<&Path>) -> HeartbeatProblem {
+fn problem(path: Option<&ProbedPath>) -> HeartbeatProblem {
     match path.map(|path| path.health) {
         Some(PathHealth::Failed) => HeartbeatProblem::Ceased,
         _ => HeartbeatProblem::Unacknowledged,
     }
 }
 
-impl Peer {
+impl WeavePeer {
     /// Explains why the fast path is not in use.
-    fn fallback(&self, now: Now, host: &Host) -> Fallback {
+    fn fallback(&self, now: Now, host: &LocalHostState) -> Fallback {
         if self.selected() == Some(PathId::Tcp) {
             return Fallback::UdpBlocked;
         }
@@ -38,7 +38,7 @@ impl Peer {
         if let Some(obstacle) = self.fast_path_obstacle(host) {
             return obstacle;
         }
-        if let Some(error) = self.tunnels().and_then(Tunnels::refusal) {
+        if let Some(error) = self.tunnels().and_then(SessionTunnels::refusal) {
             return Fallback::CannotEncrypt {
                 error: error.to_owned(),
             };
@@ -79,14 +79,14 @@ impl Peer {
             Fallback::VxlanBlocked {
                 heartbeats: problem(self.prober.get(PathId::Vxlan)),
             }
-        } else if udp.is_some_and(Path::is_down) {
+        } else if udp.is_some_and(ProbedPath::is_down) {
             Fallback::EspBlocked {
                 heartbeats: problem(udp),
             }
-        } else if native.is_some_and(Path::is_down) {
+        } else if native.is_some_and(ProbedPath::is_down) {
             Fallback::NativeEspBlocked {
                 heartbeats: problem(native),
-                tries_udp: self.tunnels().is_some_and(Tunnels::allows_udp),
+                tries_udp: self.tunnels().is_some_and(SessionTunnels::allows_udp),
             }
         } else {
             Fallback::AwaitingKeys
@@ -120,7 +120,10 @@ impl Peer {
                     .to_owned(),
             ),
             PathId::Vxlan => {
-                let has_failed = self.prober.get(PathId::Bypass).is_some_and(Path::is_down);
+                let has_failed = self
+                    .prober
+                    .get(PathId::Bypass)
+                    .is_some_and(ProbedPath::is_down);
                 let why = match &self.route_of(PathId::Vxlan)?.bypass {
                     StackBypass::Forbidden(why) => why,
                     StackBypass::Allowed if has_failed => {
@@ -134,8 +137,9 @@ impl Peer {
         }
     }
 
-    /// Explains why the fast path carries `mtu` bytes, if that is less than this host's overlay MTU.
-    fn mtu_limit_reason(&self, host: &Host, mtu: u32) -> Option<String> {
+    /// Explains why the fast path carries `mtu` bytes, if that is less than this host's overlay
+    /// MTU.
+    fn mtu_limit_reason(&self, host: &LocalHostState, mtu: u32) -> Option<String> {
         let id = self.selected().filter(|id| id.is_kernel())?;
         if mtu >= host.mtu().into() {
             return None;
@@ -164,7 +168,7 @@ impl Peer {
         }
     }
 
-    pub(crate) fn status(&self, now: Now, host: &Host) -> Option<PathStatus> {
+    pub(crate) fn status(&self, now: Now, host: &LocalHostState) -> Option<PathStatus> {
         let session = self.sessions.current.as_ref();
         let connection = self.connection.as_ref();
         if session.is_none() && connection.is_none() {
@@ -205,7 +209,8 @@ impl Peer {
     }
 
     pub(crate) fn table(&self) -> Vec<PathEntry> {
-        // The tunnel of a handover has no row. Its successor stands in, or the address that both use.
+        // The tunnel of a handover has no row. Its successor stands in, or the address that both
+        // use.
         let selected = self
             .selected()
             .filter(|id| self.prober.get(*id).is_some())
@@ -228,7 +233,7 @@ impl Peer {
             .collect()
     }
 
-    pub(super) fn log_overlay_change(&self, cx: &Context<'_>, before: Option<Overlay>) {
+    pub(super) fn log_overlay_change(&self, cx: &PathContext<'_>, before: Option<Overlay>) {
         let _span = tracing::info_span!("path", peer = %cx.mesh.full_name(self.name)).entered();
         let reason = || self.fallback(cx.now(), cx.host);
         match (before, self.adjacency.overlay) {

@@ -1,12 +1,14 @@
 //! The ESP tunnels of a session (wire.md 14.6).
 //!
 //! # States
-//! The *leader*, the end with the lower name, picks a validated path as the *anchor*. Each end prepares to decrypt there, and
-//! says so in its probes on that path. Once both have, the tunnel is activated and enters the table of paths. NAT-T follows only
-//! if native ESP fails, because its socket slows sleeve down.
+//! The *leader*, the end with the lower name, picks a validated path as the *anchor*. Each end
+//! prepares to decrypt there, and says so in its probes on that path. Once both have, the tunnel is
+//! activated and enters the table of paths. NAT-T follows only if native ESP fails, because its
+//! socket slows sleeve down.
 //!
 //! # Invariants
-//! - A session has one anchor, and opens each tunnel at most once, so no key is ever installed twice.
+//! - A session has one anchor, and opens each tunnel at most once, so no key is ever installed
+//!   twice.
 
 use std::net::SocketAddr;
 
@@ -15,12 +17,12 @@ use weave_types::Now;
 use weave_types::name::ShortId;
 use weave_types::path_table::PathHealth;
 
-use super::Peer;
-use super::kernel::Underlay;
-use crate::esp::{Encapsulation, Tunnel, TunnelEvent, TunnelId};
-use crate::host::{Context, Host};
-use crate::prober::{Path, PathId};
-use crate::{KernelCommand, NewPath, Protection};
+use super::WeavePeer;
+use super::kernel::UnderlayState;
+use crate::esp::{Encapsulation, EspTunnel, TunnelEvent, TunnelId};
+use crate::host::{LocalHostState, PathContext};
+use crate::prober::{PathId, ProbedPath};
+use crate::{KernelCommand, NewPath, VxlanProtection};
 
 const BOTH: [Encapsulation; 2] = [Encapsulation::Native, Encapsulation::Udp];
 
@@ -43,7 +45,7 @@ fn encrypting_bit(encapsulation: Encapsulation) -> u8 {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Stage {
+enum TunnelStage {
     Closed,
     Opening,
     Decrypting,
@@ -54,19 +56,19 @@ enum Stage {
 }
 
 /// Path whose addresses the tunnels use: one in UDP, or the TCP connection as [`PathId::Mesh`].
-pub(super) struct Anchor {
+pub(super) struct TunnelAnchor {
     pub(super) path: PathId,
     pub(super) remote: SocketAddr,
-    pub(super) underlay: Underlay,
+    pub(super) underlay: UnderlayState,
     short_id: ShortId,
 }
 
 /// Both tunnels of a session.
-pub(super) struct Tunnels {
+pub(super) struct SessionTunnels {
     secret: SessionKey,
-    pub(super) anchor: Option<Anchor>,
-    native: Stage,
-    udp: Stage,
+    pub(super) anchor: Option<TunnelAnchor>,
+    native: TunnelStage,
+    udp: TunnelStage,
     /// Bits that the peer has sent.
     theirs: u8,
     /// Path on which they came last.
@@ -75,27 +77,27 @@ pub(super) struct Tunnels {
     is_abandoned: bool,
 }
 
-impl Tunnels {
+impl SessionTunnels {
     pub(super) fn new(secret: SessionKey) -> Self {
         Self {
             secret,
             anchor: None,
-            native: Stage::Closed,
-            udp: Stage::Closed,
+            native: TunnelStage::Closed,
+            udp: TunnelStage::Closed,
             theirs: 0,
             proposed: None,
             is_abandoned: false,
         }
     }
 
-    fn stage(&self, encapsulation: Encapsulation) -> &Stage {
+    fn stage(&self, encapsulation: Encapsulation) -> &TunnelStage {
         match encapsulation {
             Encapsulation::Native => &self.native,
             Encapsulation::Udp => &self.udp,
         }
     }
 
-    fn set_stage(&mut self, encapsulation: Encapsulation, stage: Stage) {
+    fn set_stage(&mut self, encapsulation: Encapsulation, stage: TunnelStage) {
         match encapsulation {
             Encapsulation::Native => self.native = stage,
             Encapsulation::Udp => self.udp = stage,
@@ -104,7 +106,7 @@ impl Tunnels {
 
     pub(super) fn slot(&self, encapsulation: Encapsulation) -> Option<u16> {
         match self.stage(encapsulation) {
-            Stage::Encrypting { slot } => Some(*slot),
+            TunnelStage::Encrypting { slot } => Some(*slot),
             _ => None,
         }
     }
@@ -130,10 +132,10 @@ impl Tunnels {
     /// Returns the bits that tell the peer the stage of one tunnel.
     fn stage_bits(&self, encapsulation: Encapsulation) -> u8 {
         match self.stage(encapsulation) {
-            Stage::Closed | Stage::Opening | Stage::Lost => 0,
-            Stage::Unusable(_) => refusing_bit(encapsulation),
-            Stage::Decrypting | Stage::Activating => decrypting_bit(encapsulation),
-            Stage::Encrypting { .. } => {
+            TunnelStage::Closed | TunnelStage::Opening | TunnelStage::Lost => 0,
+            TunnelStage::Unusable(_) => refusing_bit(encapsulation),
+            TunnelStage::Decrypting | TunnelStage::Activating => decrypting_bit(encapsulation),
+            TunnelStage::Encrypting { .. } => {
                 decrypting_bit(encapsulation) | encrypting_bit(encapsulation)
             }
         }
@@ -148,7 +150,7 @@ impl Tunnels {
 
     /// Returns whether one end cannot have a tunnel.
     fn is_refused(&self, encapsulation: Encapsulation) -> bool {
-        matches!(self.stage(encapsulation), Stage::Unusable(_))
+        matches!(self.stage(encapsulation), TunnelStage::Unusable(_))
             || self.theirs & refusing_bit(encapsulation) != 0
     }
 
@@ -167,32 +169,33 @@ impl Tunnels {
             return None;
         }
         match &self.native {
-            Stage::Unusable(why) => Some(why),
-            Stage::Closed | Stage::Opening => None,
+            TunnelStage::Unusable(why) => Some(why),
+            TunnelStage::Closed | TunnelStage::Opening => None,
             _ => Some("the peer cannot use ESP; its status shows why"),
         }
     }
 }
 
-impl Peer {
-    pub(super) fn tunnels(&self) -> Option<&Tunnels> {
+impl WeavePeer {
+    pub(super) fn tunnels(&self) -> Option<&SessionTunnels> {
         self.sessions.current.as_ref()?.tunnels.as_ref()
     }
 
-    pub(super) fn tunnels_mut(&mut self) -> Option<&mut Tunnels> {
+    pub(super) fn tunnels_mut(&mut self) -> Option<&mut SessionTunnels> {
         self.sessions.current.as_mut()?.tunnels.as_mut()
     }
 
-    fn tunnel_path(&self, encapsulation: Encapsulation) -> Option<&Path> {
+    fn tunnel_path(&self, encapsulation: Encapsulation) -> Option<&ProbedPath> {
         self.prober.get(PathId::Esp(encapsulation))
     }
 
     fn is_tunnel_down(&self, encapsulation: Encapsulation) -> bool {
-        self.tunnel_path(encapsulation).is_some_and(Path::is_down)
+        self.tunnel_path(encapsulation)
+            .is_some_and(ProbedPath::is_down)
     }
 
     /// Returns whether a tunnel may still come to work in this session, and none does so far.
-    pub(super) fn awaits_tunnel(&self, host: &Host) -> bool {
+    pub(super) fn awaits_tunnel(&self, host: &LocalHostState) -> bool {
         let Some(tunnels) = self.tunnels() else {
             return false;
         };
@@ -212,7 +215,7 @@ impl Peer {
             && self.fast_path_obstacle(host).is_none()
     }
 
-    pub(super) fn maintain_tunnels(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn maintain_tunnels(&mut self, cx: &mut PathContext<'_>) {
         if self.tunnels().is_none_or(|tunnels| tunnels.is_abandoned)
             || self.fast_path_obstacle(cx.host).is_some()
         {
@@ -226,7 +229,7 @@ impl Peer {
         }
     }
 
-    fn choose_anchor(&mut self, cx: &mut Context<'_>) -> Option<()> {
+    fn choose_anchor(&mut self, cx: &mut PathContext<'_>) -> Option<()> {
         let session = self.sessions.current.as_ref()?;
         let id = session.id;
         let since = session.since;
@@ -260,20 +263,20 @@ impl Peer {
             remote: vxlan,
             zone: None,
             has_fast_path: true,
-            protection: Protection::Tunnels,
+            protection: VxlanProtection::Tunnels,
         };
         cx.host.kernel(KernelCommand::Open(id, new));
 
-        self.tunnels_mut()?.anchor = Some(Anchor {
+        self.tunnels_mut()?.anchor = Some(TunnelAnchor {
             path,
             remote,
-            underlay: Underlay::new(id, vxlan),
+            underlay: UnderlayState::new(id, vxlan),
             short_id,
         });
         Some(())
     }
 
-    fn open_tunnels(&mut self, host: &mut Host) -> Option<()> {
+    fn open_tunnels(&mut self, host: &mut LocalHostState) -> Option<()> {
         let is_native_down = self.is_tunnel_down(Encapsulation::Native);
         let session = self.sessions.current.as_mut()?;
         let tunnels = session.tunnels.as_mut()?;
@@ -300,9 +303,9 @@ impl Peer {
             let is_wanted =
                 encapsulation == Encapsulation::Native || (needs_udp && tunnels.allows_udp());
             match tunnels.stage(encapsulation) {
-                Stage::Closed if is_wanted => {
+                TunnelStage::Closed if is_wanted => {
                     let anchor = tunnels.anchor.as_ref()?;
-                    let tunnel = Tunnel {
+                    let tunnel = EspTunnel {
                         peer: self.name,
                         short_id: anchor.short_id,
                         local: anchor.underlay.route.as_ref()?.local,
@@ -311,11 +314,11 @@ impl Peer {
                         secret: tunnels.secret.clone(),
                     };
                     host.kernel(KernelCommand::OpenTunnel(id, Box::new(tunnel)));
-                    tunnels.set_stage(encapsulation, Stage::Opening);
+                    tunnels.set_stage(encapsulation, TunnelStage::Opening);
                 }
-                Stage::Decrypting if tunnels.theirs & decrypting_bit(encapsulation) != 0 => {
+                TunnelStage::Decrypting if tunnels.theirs & decrypting_bit(encapsulation) != 0 => {
                     host.kernel(KernelCommand::ActivateTunnel(id));
-                    tunnels.set_stage(encapsulation, Stage::Activating);
+                    tunnels.set_stage(encapsulation, TunnelStage::Activating);
                 }
                 _ => {}
             }
@@ -323,8 +326,9 @@ impl Peer {
         Some(())
     }
 
-    /// Returns whether a new session would get better tunnels. The kernel does not follow a change of address.
-    fn is_anchor_outdated(&self, host: &Host) -> bool {
+    /// Returns whether a new session would get better tunnels. The kernel does not follow a change
+    /// of address.
+    fn is_anchor_outdated(&self, host: &LocalHostState) -> bool {
         let Some(anchor) = self.tunnels().and_then(|tunnels| tunnels.anchor.as_ref()) else {
             return false;
         };
@@ -362,13 +366,13 @@ impl Peer {
 
         let stage = match event {
             TunnelEvent::Worn => return self.sessions.renew(now),
-            TunnelEvent::Decrypting => Stage::Decrypting,
-            TunnelEvent::Encrypting { slot } => Stage::Encrypting { slot },
-            TunnelEvent::Unusable(why) => Stage::Unusable(why),
+            TunnelEvent::Decrypting => TunnelStage::Decrypting,
+            TunnelEvent::Encrypting { slot } => TunnelStage::Encrypting { slot },
+            TunnelEvent::Unusable(why) => TunnelStage::Unusable(why),
             TunnelEvent::Lost => {
                 self.sessions.renew(now);
                 self.handover = None;
-                Stage::Lost
+                TunnelStage::Lost
             }
         };
 

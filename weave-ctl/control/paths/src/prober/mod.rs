@@ -1,13 +1,16 @@
-//! A peer's table of paths, and the one prober that tests them all (wire.md 14.4). It knows nothing about how a probe is sent.
+//! A peer's table of paths, and the one prober that tests them all (wire.md 14.4). It knows nothing
+//! about how a probe is sent.
 //!
 //! # States
-//! A path is *validating* until its first reply, and then *working*. Lost probes make it *blocked* if it has never worked, and
-//! *failed* otherwise. Any reply makes it work again.
+//! A path is *validating* until its first reply, and then *working*. Lost probes make it *blocked*
+//! if it has never worked, and *failed* otherwise. Any reply makes it work again.
 //!
 //! # Invariants
-//! - Time alone loses no probe. The peer must have answered two later ones in turn, on any path, much as in RACK (RFC 8985).
-//!   So a busy or restarting daemon causes no fallback, while its kernel may still forward.
-//! - Without traffic, only the paths in use and those that are down get probes, the latter ever more rarely.
+//! - Time alone loses no probe. The peer must have answered two later ones in turn, on any path,
+//!   much as in RACK (RFC 8985). So a busy or restarting daemon causes no fallback, while its
+//!   kernel may still forward.
+//! - Without traffic, only the paths in use and those that are down get probes, the latter ever
+//!   more rarely.
 
 mod mtu_search;
 mod path;
@@ -24,13 +27,14 @@ use weave_mesh::secrets::SecretSource;
 use weave_types::Now;
 use weave_types::path_table::PathHealth;
 
-pub(crate) use self::path::{Path, PathId};
-use self::traffic::{Check, TrafficWatch};
-use crate::clock::Clock;
+pub(crate) use self::path::{PathId, ProbedPath};
+use self::traffic::{DueProbe, TrafficWatch};
+use crate::clock::DeadlineClock;
 use crate::gatherer::MAX_CANDIDATES;
 use crate::{TrafficSample, TrafficSource};
 
-/// Maximum number of UDP addresses in a table: those of one attempt at hole punching, and some that probes have come from.
+/// Maximum number of UDP addresses in a table: those of one attempt at hole punching, and some that
+/// probes have come from.
 const MAX_ADDRESSES: usize = 2 * MAX_CANDIDATES + 4;
 /// Number of bits in the nonce of a probe.
 pub(crate) const NONCE_BITS: u32 = 22;
@@ -46,12 +50,13 @@ const MAX_ACTIVE_RETRY: Duration = Duration::from_secs(30);
 const MAX_IDLE_RETRY: Duration = Duration::from_secs(300);
 /// Time after the latest frame for which a peer counts as active.
 const ACTIVE: Duration = Duration::from_secs(10);
-/// If all paths are silent for this long, the probes lost meanwhile do not count against any of them.
+/// If all paths are silent for this long, the probes lost meanwhile do not count against any of
+/// them.
 const OUTAGE: Duration = Duration::from_secs(1);
 
 /// The paths that are in use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct InUse {
+pub(crate) struct PathsInUse {
     /// Path of the containers' frames.
     pub(crate) frames: Option<PathId>,
     /// Path of whatever sleeve sends, such as fragments for others.
@@ -60,8 +65,9 @@ pub(crate) struct InUse {
     pub(crate) direct: Option<PathId>,
 }
 
-impl InUse {
-    /// Returns whether a path gets keepalive probes. Floods use plain VXLAN even with stack bypass, so its probes cover both.
+impl PathsInUse {
+    /// Returns whether a path gets keepalive probes. Floods use plain VXLAN even with stack bypass,
+    /// so its probes cover both.
     fn keeps_alive(&self, id: PathId) -> bool {
         match id {
             PathId::Bypass => false,
@@ -81,7 +87,7 @@ impl InUse {
 
 /// Probe that the caller has to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct ProbeRequest {
     pub(crate) path: PathId,
     pub(crate) nonce: u32,
     /// Length of the inner packet that it stands for, in bytes; 0 for the smallest.
@@ -90,7 +96,7 @@ pub(crate) struct Request {
 
 /// Probe that has been answered.
 #[derive(Debug, Clone, Copy)]
-struct Witness {
+struct WitnessProbe {
     sent_at: Now,
     answered_at: Now,
 }
@@ -98,10 +104,10 @@ struct Witness {
 /// Paths to one peer.
 #[derive(Debug)]
 pub(crate) struct Prober {
-    paths: BTreeMap<PathId, Path>,
-    pub(crate) in_use: InUse,
+    paths: BTreeMap<PathId, ProbedPath>,
+    pub(crate) in_use: PathsInUse,
     keepalive: Duration,
-    witness: Option<Witness>,
+    witness: Option<WitnessProbe>,
     /// Time of the first probe after the latest reply.
     silent_since: Option<Now>,
     traffic_at: Option<Now>,
@@ -110,14 +116,15 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Creates a table that has only [`PathId::Mesh`]. The end with the shorter `keepalive` probes idle paths for both.
+    /// Creates a table that has only [`PathId::Mesh`]. The end with the shorter `keepalive` probes
+    /// idle paths for both.
     pub(crate) fn new(now: Now, keepalive: Duration) -> Self {
-        let mut mesh = Path::new(now);
+        let mut mesh = ProbedPath::new(now);
         mesh.wanted_at = None;
 
         Self {
             paths: BTreeMap::from([(PathId::Mesh, mesh)]),
-            in_use: InUse::default(),
+            in_use: PathsInUse::default(),
             keepalive,
             witness: None,
             silent_since: None,
@@ -127,28 +134,29 @@ impl Prober {
         }
     }
 
-    pub(crate) fn get(&self, id: PathId) -> Option<&Path> {
+    pub(crate) fn get(&self, id: PathId) -> Option<&ProbedPath> {
         self.paths.get(&id)
     }
 
-    pub(crate) fn get_mut(&mut self, id: PathId) -> Option<&mut Path> {
+    pub(crate) fn get_mut(&mut self, id: PathId) -> Option<&mut ProbedPath> {
         self.paths.get_mut(&id)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (PathId, &Path)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (PathId, &ProbedPath)> {
         self.paths.iter().map(|(id, path)| (*id, path))
     }
 
     pub(crate) fn is_working(&self, id: PathId) -> bool {
-        self.get(id).is_some_and(Path::is_working)
+        self.get(id).is_some_and(ProbedPath::is_working)
     }
 
     /// Adds a path, unless it is in the table. A new one is probed at once.
-    pub(crate) fn insert(&mut self, now: Now, id: PathId) -> &mut Path {
-        self.paths.entry(id).or_insert_with(|| Path::new(now))
+    pub(crate) fn insert(&mut self, now: Now, id: PathId) -> &mut ProbedPath {
+        self.paths.entry(id).or_insert_with(|| ProbedPath::new(now))
     }
 
-    /// Adds an address to the table. In a full table it replaces the one that has been silent longest.
+    /// Adds an address to the table. In a full table it replaces the one that has been silent
+    /// longest.
     pub(crate) fn insert_address(&mut self, now: Now, address: SocketAddr) {
         let id = PathId::Udp(address);
         if self.get(id).is_some() {
@@ -168,7 +176,7 @@ impl Prober {
     }
 
     /// Returns the paths that lead to a UDP address.
-    fn addresses(&self) -> impl Iterator<Item = (PathId, &Path)> {
+    fn addresses(&self) -> impl Iterator<Item = (PathId, &ProbedPath)> {
         self.iter().filter(|(id, _)| id.udp_address().is_some())
     }
 
@@ -181,7 +189,7 @@ impl Prober {
             .max()
     }
 
-    pub(crate) fn remove_if(&mut self, is_unwanted: impl Fn(PathId, &Path) -> bool) {
+    pub(crate) fn remove_if(&mut self, is_unwanted: impl Fn(PathId, &ProbedPath) -> bool) {
         self.paths.retain(|id, path| !is_unwanted(*id, path));
     }
 
@@ -211,7 +219,8 @@ impl Prober {
         }
     }
 
-    /// Probes all paths and forgets their losses, because something has changed that may affect any of them.
+    /// Probes all paths and forgets their losses, because something has changed that may affect any
+    /// of them.
     pub(crate) fn check_all(&mut self, now: Now) {
         self.silent_since = None;
         for (id, path) in &mut self.paths {
@@ -225,7 +234,7 @@ impl Prober {
 
     /// Uses no path until it has answered again.
     pub(crate) fn revalidate(&mut self) {
-        self.in_use = InUse::default();
+        self.in_use = PathsInUse::default();
         for path in self.paths.values_mut().filter(|path| path.is_working()) {
             path.revalidate();
         }
@@ -248,7 +257,8 @@ impl Prober {
         }
     }
 
-    /// Handles a hint that the MTU has shrunk. Anyone can forge an ICMP error, so it only brings a test forward.
+    /// Handles a hint that the MTU has shrunk. Anyone can forge an ICMP error, so it only brings a
+    /// test forward.
     pub(crate) fn on_too_big(&mut self) {
         self.sleeve_traffic.record_too_big();
     }
@@ -268,7 +278,8 @@ impl Prober {
         }
     }
 
-    /// Handles a reply, and returns the size of its probe; `None` if that path has sent no such probe.
+    /// Handles a reply, and returns the size of its probe; `None` if that path has sent no such
+    /// probe.
     pub(crate) fn on_reply(&mut self, now: Now, id: PathId, nonce: u32) -> Option<u16> {
         let path = self.get_mut(id)?;
         let usual = path.quality.recent().unwrap_or_default();
@@ -276,7 +287,7 @@ impl Prober {
 
         let silence = now.saturating_sub(self.silent_since.take().unwrap_or(now));
         if silence > OUTAGE + 3 * usual {
-            self.paths.values_mut().for_each(Path::excuse_losses);
+            self.paths.values_mut().for_each(ProbedPath::excuse_losses);
         }
 
         if self
@@ -286,7 +297,7 @@ impl Prober {
             return Some(probe.size);
         }
 
-        let witness = Witness {
+        let witness = WitnessProbe {
             sent_at: probe.sent_at,
             answered_at: now,
         };
@@ -300,7 +311,11 @@ impl Prober {
     }
 
     /// Returns the probes that are due.
-    pub(crate) fn poll(&mut self, clock: &mut Clock, secrets: &mut SecretSource) -> Vec<Request> {
+    pub(crate) fn poll(
+        &mut self,
+        clock: &mut DeadlineClock,
+        secrets: &mut SecretSource,
+    ) -> Vec<ProbeRequest> {
         let now = clock.now;
         if self.silent_since.is_some() && !self.is_reply_owed() {
             // The path that owed the reply has been removed, and only a reply ends the silence.
@@ -329,7 +344,7 @@ impl Prober {
             for size in path.start_round(now) {
                 let nonce = u32::from_le_bytes(secrets.bytes()) >> (u32::BITS - NONCE_BITS);
                 path.record_probe(nonce, size);
-                requests.push(Request {
+                requests.push(ProbeRequest {
                     path: id,
                     nonce,
                     size,
@@ -354,7 +369,7 @@ impl Prober {
             .any(|path| !path.is_down() && path.is_awaiting_reply())
     }
 
-    fn follow_traffic(&mut self, clock: &mut Clock) {
+    fn follow_traffic(&mut self, clock: &mut DeadlineClock) {
         let checks = [
             self.in_use.kernel().zip(self.kernel_traffic.poll(clock)),
             self.in_use.sleeve.zip(self.sleeve_traffic.poll(clock)),
@@ -364,7 +379,7 @@ impl Prober {
             for (id, path) in &mut self.paths {
                 let is_used = *id == used || (*id, used) == (PathId::Vxlan, PathId::Bypass);
                 let is_limited = path.mtu.is_limited() && (id.is_kernel() || !path.is_guess);
-                if check == Check::FullSize && (is_used || is_limited) {
+                if check == DueProbe::FullSize && (is_used || is_limited) {
                     path.mtu.check();
                 }
                 if is_used && path.awaited.is_none() {
@@ -374,7 +389,8 @@ impl Prober {
         }
     }
 
-    /// Probes other paths alongside a probe that is about to be repeated, because only their replies can show that it was lost.
+    /// Probes other paths alongside a probe that is about to be repeated, because only their
+    /// replies can show that it was lost.
     fn call_witnesses(&mut self, now: Now) {
         let mut needs_mesh = false;
         let mut needs_alternatives = false;
@@ -417,7 +433,7 @@ impl Prober {
             .collect()
     }
 
-    fn due_at(&self, now: Now, id: PathId, path: &Path) -> Option<Now> {
+    fn due_at(&self, now: Now, id: PathId, path: &ProbedPath) -> Option<Now> {
         let scheduled = if path.is_down() {
             self.retry_interval(now, path)
                 .map(|interval| path.probed_at + interval)
@@ -432,8 +448,9 @@ impl Prober {
         scheduled.into_iter().chain(path.wanted_at).min()
     }
 
-    /// Returns the interval between rounds on a path that is not down. It grows while the peer is silent, which may be overloaded.
-    fn repeat_interval(&self, now: Now, id: PathId, path: &Path) -> Duration {
+    /// Returns the interval between rounds on a path that is not down. It grows while the peer is
+    /// silent, which may be overloaded.
+    fn repeat_interval(&self, now: Now, id: PathId, path: &ProbedPath) -> Duration {
         let round_trip = path
             .quality
             .recent()
@@ -461,7 +478,7 @@ impl Prober {
     }
 
     /// Returns the interval between probes on a path that is down.
-    fn retry_interval(&self, now: Now, path: &Path) -> Option<Duration> {
+    fn retry_interval(&self, now: Now, path: &ProbedPath) -> Option<Duration> {
         if path.is_guess {
             return None;
         }

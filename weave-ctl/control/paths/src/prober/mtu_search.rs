@@ -1,10 +1,13 @@
-//! MTU discovery for one path, by probes alone (RFC 8899). Sizes are those of inner IP packets, in bytes.
+//! MTU discovery for one path, by probes alone (RFC 8899). Sizes are those of inner IP packets, in
+//! bytes.
 //!
 //! # States
-//! Between tests the search is *idle*. A test *checks* the known size. If that fails, or a larger one arrives, it *searches*.
+//! Between tests the search is *idle*. A test *checks* the known size. If that fails, or a larger
+//! one arrives, it *searches*.
 //!
 //! # Invariants
-//! - A round counts only if the small probe that follows it was answered, so an outage lowers no MTU.
+//! - A round counts only if the small probe that follows it was answered, so an outage lowers no
+//!   MTU.
 //! - Each round tries the ceiling, so that random loss cannot keep a good path below it.
 
 /// A path that carries less is of no use.
@@ -15,7 +18,7 @@ const SIZES: u16 = 4;
 const MAX_MISSES: u8 = 3;
 
 #[derive(Debug, Default)]
-struct Test {
+struct MtuTestRun {
     /// Largest size that has arrived.
     arrived: u16,
     /// Largest size that may arrive; `None` while checking.
@@ -32,7 +35,7 @@ pub(crate) struct MtuSearch {
     /// Limit of the containers and the route; 0 for a path that carries any size.
     ceiling: u16,
     found: Option<u16>,
-    test: Option<Test>,
+    test: Option<MtuTestRun>,
 }
 
 impl MtuSearch {
@@ -70,7 +73,7 @@ impl MtuSearch {
         if self.ceiling != ceiling {
             self.ceiling = ceiling;
             self.found = self.found.map(|found| found.min(ceiling));
-            self.test = Some(Test::default());
+            self.test = Some(MtuTestRun::default());
         }
     }
 
@@ -129,7 +132,7 @@ impl MtuSearch {
     }
 }
 
-impl Test {
+impl MtuTestRun {
     fn lower(&self) -> u16 {
         self.arrived.max(FLOOR - 1)
     }

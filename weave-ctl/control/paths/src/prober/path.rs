@@ -8,13 +8,14 @@ use weave_types::name::PeerName;
 use weave_types::path_table::{PathHealth, PathTransport};
 
 use super::mtu_search::MtuSearch;
-use super::quality::Quality;
+use super::quality::PathQuality;
 use crate::esp::Encapsulation;
-use crate::sleeve::Route;
+use crate::sleeve::SleeveRoute;
 
 /// Number of probes whose replies are still recognised.
 const MAX_IN_FLIGHT: usize = 48;
-/// Number of losses in a row that fail a path. They take less time than a container's TCP needs for its third retransmission.
+/// Number of losses in a row that fail a path. They take less time than a container's TCP needs for
+/// its third retransmission.
 pub(super) const MAX_LOSSES: u32 = 4;
 /// The same for a path on which losses are usual.
 const MAX_EXCUSED_LOSSES: u32 = 14;
@@ -69,19 +70,19 @@ impl PathId {
     }
 }
 
-impl From<Route> for PathId {
-    fn from(route: Route) -> Self {
+impl From<SleeveRoute> for PathId {
+    fn from(route: SleeveRoute) -> Self {
         match route {
-            Route::Udp(address) => Self::Udp(address),
-            Route::Tcp => Self::Tcp,
-            Route::Relay(relay) => Self::Relay(relay),
+            SleeveRoute::Udp(address) => Self::Udp(address),
+            SleeveRoute::Tcp => Self::Tcp,
+            SleeveRoute::Relay(relay) => Self::Relay(relay),
         }
     }
 }
 
 /// Probe without a reply.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct InFlight {
+pub(super) struct InFlightProbe {
     nonce: u32,
     round: u64,
     pub(super) sent_at: Now,
@@ -92,11 +93,12 @@ pub(super) struct InFlight {
 
 /// State of one path.
 #[derive(Debug)]
-pub(crate) struct Path {
+pub(crate) struct ProbedPath {
     pub(crate) health: PathHealth,
-    pub(crate) quality: Quality,
+    pub(crate) quality: PathQuality,
     pub(crate) mtu: MtuSearch,
-    /// Whether the address is unconfirmed. Probes to it are few, and are not repeated after a failure.
+    /// Whether the address is unconfirmed. Probes to it are few, and are not repeated after a
+    /// failure.
     pub(crate) is_guess: bool,
     /// Address from which the peer sees this host's probes come.
     pub(crate) observed: Option<SocketAddr>,
@@ -114,17 +116,17 @@ pub(crate) struct Path {
     pub(super) awaited: Option<u64>,
     /// Number of rounds since the latest reply.
     pub(super) unanswered: u32,
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<InFlightProbe>,
     round: u64,
     answered_round: u64,
     losses_in_a_row: u32,
 }
 
-impl Path {
+impl ProbedPath {
     pub(super) fn new(now: Now) -> Self {
         Self {
             health: PathHealth::Validating,
-            quality: Quality::default(),
+            quality: PathQuality::default(),
             mtu: MtuSearch::default(),
             is_guess: false,
             observed: None,
@@ -205,7 +207,7 @@ impl Path {
             self.in_flight.pop_front();
         }
 
-        self.in_flight.push_back(InFlight {
+        self.in_flight.push_back(InFlightProbe {
             nonce,
             round: self.round,
             sent_at: self.probed_at,
@@ -215,7 +217,7 @@ impl Path {
     }
 
     /// Handles a reply, and returns its probe; `None` if this path has sent no such probe.
-    pub(super) fn on_reply(&mut self, now: Now, nonce: u32) -> Option<InFlight> {
+    pub(super) fn on_reply(&mut self, now: Now, nonce: u32) -> Option<InFlightProbe> {
         let index = self
             .in_flight
             .iter()
@@ -276,7 +278,8 @@ impl Path {
             }
         }
 
-        // Allow more losses on a lossy path, and on TCP, which delays packets instead of losing them.
+        // Allow more losses on a lossy path, and on TCP, which delays packets instead of losing
+        // them.
         let is_excused = self.quality.loss_percent() > 0 || id == PathId::Tcp;
         let limit = if is_excused {
             MAX_EXCUSED_LOSSES

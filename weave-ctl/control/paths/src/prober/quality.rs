@@ -14,7 +14,7 @@ pub(crate) const MAX_OUTCOMES: u32 = u64::BITS;
 
 /// Measurements of one path.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Quality {
+pub(crate) struct PathQuality {
     /// Time of sending and round trip, oldest first.
     round_trips: VecDeque<(Now, Duration)>,
     /// One bit for each of the latest probes, set if it was lost.
@@ -23,7 +23,7 @@ pub(crate) struct Quality {
     outcomes: u32,
 }
 
-impl Quality {
+impl PathQuality {
     pub(crate) fn record_reply(&mut self, sent_at: Now, round_trip: Duration) {
         if self.round_trips.len() == ROUND_TRIPS {
             self.round_trips.pop_front();
@@ -46,7 +46,8 @@ impl Quality {
         self.round_trips.iter().map(|(_, time)| *time).min()
     }
 
-    /// Returns the shorter of the latest two round trips: a single long one may come from a busy processor.
+    /// Returns the shorter of the latest two round trips: a single long one may come from a busy
+    /// processor.
     pub(crate) fn recent(&self) -> Option<Duration> {
         self.round_trips
             .iter()
@@ -56,8 +57,8 @@ impl Quality {
             .min()
     }
 
-    /// Returns the median round trip during the period that `other` covers, if both have enough samples. Queues come and go, so
-    /// only measurements of the same period can be compared.
+    /// Returns the median round trip during the period that `other` covers, if both have enough
+    /// samples. Queues come and go, so only measurements of the same period can be compared.
     pub(crate) fn median_during(&self, other: &Self) -> Option<Duration> {
         let (start, _) = other.round_trips.front()?;
         let (end, _) = other.round_trips.back()?;

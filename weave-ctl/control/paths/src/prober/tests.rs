@@ -4,13 +4,13 @@ use super::*;
 
 const USED: PathId = PathId::Vxlan;
 
-struct Fixture {
+struct ProberFixture {
     prober: Prober,
     now: Now,
     secrets: SecretSource,
 }
 
-impl Fixture {
+impl ProberFixture {
     fn new() -> Self {
         let mut prober = Prober::new(Now::ZERO, KEEPALIVE);
         prober.insert(Now::ZERO, USED);
@@ -28,8 +28,8 @@ impl Fixture {
         fixture
     }
 
-    fn poll(&mut self) -> Vec<Request> {
-        let mut clock = Clock::new(self.now);
+    fn poll(&mut self) -> Vec<ProbeRequest> {
+        let mut clock = DeadlineClock::new(self.now);
         let requests = self.prober.poll(&mut clock, &mut self.secrets);
         assert!(
             clock.deadline.is_none_or(|at| at > self.now),
@@ -54,7 +54,7 @@ impl Fixture {
 
 #[test]
 fn a_reply_counts_once_and_only_with_its_nonce_and_path() {
-    let mut fixture = Fixture::new();
+    let mut fixture = ProberFixture::new();
     let nonce = fixture.poll()[0].nonce;
     let prober = &mut fixture.prober;
     assert_eq!(prober.on_reply(INTERVAL, USED, nonce ^ 1), None);
@@ -68,7 +68,7 @@ fn a_reply_counts_once_and_only_with_its_nonce_and_path() {
 
 #[test]
 fn a_silent_peer_loses_nothing() {
-    let mut fixture = Fixture::validated();
+    let mut fixture = ProberFixture::validated();
     fixture.run(60, &[]);
     assert!(fixture.prober.silent_since().is_some());
     assert!(fixture.prober.is_working(USED));
@@ -80,7 +80,7 @@ fn a_silent_peer_loses_nothing() {
 
 #[test]
 fn witnessed_losses_fail_a_path_until_it_answers() {
-    let mut fixture = Fixture::validated();
+    let mut fixture = ProberFixture::validated();
     fixture.prober.check(fixture.now, USED);
     fixture.run(2, &[PathId::Mesh]);
     assert_eq!(fixture.prober.paths[&USED].health, PathHealth::Failed);
@@ -90,7 +90,7 @@ fn witnessed_losses_fail_a_path_until_it_answers() {
 
 #[test]
 fn a_removed_path_leaves_no_silence_behind() {
-    let mut fixture = Fixture::validated();
+    let mut fixture = ProberFixture::validated();
     fixture.prober.insert(fixture.now, PathId::Tcp);
     fixture.poll();
     fixture.prober.remove_if(|id, _| id == PathId::Tcp);

@@ -1,13 +1,15 @@
-//! The probes that traffic calls for. Their number follows that of the frames, so that light traffic stays cheap.
+//! The probes that traffic calls for. Their number follows that of the frames, so that light
+//! traffic stays cheap.
 
 use std::time::Duration;
 
 use weave_types::Now;
 
 use crate::TrafficSample;
-use crate::clock::Clock;
+use crate::clock::DeadlineClock;
 
-/// Time for which frames may be sent without any arriving in return. It exceeds [`crate::SAMPLE_INTERVAL`].
+/// Time for which frames may be sent without any arriving in return. It exceeds
+/// [`crate::SAMPLE_INTERVAL`].
 const UNANSWERED: Duration = Duration::from_millis(250);
 /// Number of sent frames that justify a probe.
 const FRAMES_PER_PROBE: u64 = 20;
@@ -19,12 +21,13 @@ const FRAMES_PER_MTU_CHECK: u64 = 100;
 /// Shortest interval between full-size probes while frames arrive, and while none do.
 const MTU_INTERVAL: Duration = Duration::from_secs(5);
 const STALLED_MTU_INTERVAL: Duration = Duration::from_secs(1);
-/// Length in bytes that a sample may have for each frame, and once in addition, without a large frame being likely.
+/// Length in bytes that a sample may have for each frame, and once in addition, without a large
+/// frame being likely.
 const SMALL_FRAME: u64 = 200;
 
 /// Probe that is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Check {
+pub(super) enum DueProbe {
     Small,
     FullSize,
 }
@@ -60,7 +63,7 @@ impl TrafficWatch {
         self.has_large_frames = true;
     }
 
-    pub(super) fn poll(&mut self, clock: &mut Clock) -> Option<Check> {
+    pub(super) fn poll(&mut self, clock: &mut DeadlineClock) -> Option<DueProbe> {
         if self.frames == 0 {
             return None;
         }
@@ -91,12 +94,12 @@ impl TrafficWatch {
         self.frames = 0;
         self.checked_at = clock.now;
         if !needs_full_size {
-            return Some(Check::Small);
+            return Some(DueProbe::Small);
         }
 
         self.frames_since_mtu_check = 0;
         self.has_large_frames = false;
         self.mtu_checked_at = clock.now;
-        Some(Check::FullSize)
+        Some(DueProbe::FullSize)
     }
 }

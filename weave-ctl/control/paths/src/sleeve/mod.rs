@@ -1,4 +1,5 @@
-//! Decisions about sleeve, the userspace overlay (wire.md 6), and the types exchanged with its threads.
+//! Decisions about sleeve, the userspace overlay (wire.md 6), and the types exchanged with its
+//! threads.
 
 pub mod headers;
 
@@ -14,8 +15,8 @@ use crate::SessionId;
 /// Name of the overlay in the feature `Overlays` (wire.md 7.1).
 pub const SLEEVE: &str = "sleeve";
 
-/// Special frame: a frame between two neighbours for tests of the path. Zero MAC addresses, type zero
-/// (wire.md 6.4). Sent with DF set, except the fragmentation test.
+/// Special frame: a frame between two neighbours for tests of the path. Zero MAC addresses, type
+/// zero (wire.md 6.4). Sent with DF set, except the fragmentation test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpecialFrame {
     /// Heartbeat: 22 bytes.
@@ -52,7 +53,7 @@ pub struct Probe {
 
 /// Route of one of sleeve's packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Route {
+pub enum SleeveRoute {
     /// UDP, to or from this address.
     Udp(SocketAddr),
     /// The peer's TCP stream.
@@ -63,11 +64,11 @@ pub enum Route {
 
 /// Transport of the frames of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
+pub enum SleeveTransport {
     Udp,
     /// The peer's TCP stream.
     Tcp,
-    /// Fragments, through the next hop in [`Tables::relays`].
+    /// Fragments, through the next hop in [`SleeveTables::relays`].
     Relay,
     /// Fragments in UDP, as a punched path does not carry full-size packets.
     MtuLimited,
@@ -84,7 +85,7 @@ pub enum PathEvent {
         from: SocketAddr,
     },
     /// A probe or a reply has arrived by this route.
-    Probe(Probe, Route),
+    Probe(Probe, SleeveRoute),
     /// An undamaged fragmentation test has arrived.
     FragmentationTest,
     /// An MTU test of `mtu` + 14 bytes has arrived.
@@ -97,7 +98,8 @@ pub enum PathEvent {
         /// Path MTU as known to the kernel, in bytes of IP packet.
         path_mtu: u16,
     },
-    /// The kernel believes that the path has this MTU, perhaps because of a forged ICMP error. Tests decide.
+    /// The kernel believes that the path has this MTU, perhaps because of a forged ICMP error.
+    /// Tests decide.
     MtuHint {
         /// Path MTU in bytes of IP packet.
         path_mtu: u16,
@@ -106,7 +108,7 @@ pub enum PathEvent {
 
 /// Size limits on the path to one neighbour. They change as the path is measured (wire.md 6.7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct SleeveLimits {
     /// Overlay MTU: maximum inner IP packet size, in bytes.
     pub mtu: u16,
     /// Maximum UDP payload with DF set, in bytes. Frames are aggregated up to this size.
@@ -117,7 +119,7 @@ pub struct Limits {
 
 /// Encryption parameters of one connection (wire.md 6.3).
 #[derive(Clone)]
-pub struct Session {
+pub struct SleeveEncryption {
     /// Session key (wire.md 2.4).
     pub key: SessionKey,
     /// This host dialled the connection, which decides the direction bit of the nonces.
@@ -133,13 +135,15 @@ pub struct SleeveConnection {
     /// Name of the neighbour, as packets carry it.
     pub remote: PeerName,
     /// Encryption, or `None` for unencrypted packets.
-    pub session: Option<Session>,
-    /// After a key exchange: the session IDs that replace the sender's name, in packets that are sent and in those that arrive.
+    pub session: Option<SleeveEncryption>,
+    /// After a key exchange: the session IDs that replace the sender's name, in packets that are
+    /// sent and in those that arrive.
     pub session_ids: Option<(PeerName, PeerName)>,
-    /// Unencrypted data is accepted from the neighbour's own IP address only (wire.md 12.14). Off for Weave
-    /// Net 2, which may send packets without DF from another address.
+    /// Unencrypted data is accepted from the neighbour's own IP address only (wire.md 12.14). Off
+    /// for Weave Net 2, which may send packets without DF from another address.
     pub strict_source: bool,
-    /// The neighbour passes marks of congestion on to the frames, so packets may have their ECN field (wire.md 6.8).
+    /// The neighbour passes marks of congestion on to the frames, so packets may have their ECN
+    /// field (wire.md 6.8).
     pub ecn: bool,
 }
 
@@ -151,8 +155,8 @@ pub struct PathState {
     /// UDP address of the neighbour, once known (wire.md 6.5).
     pub remote: Option<SocketAddr>,
     /// Size limits.
-    pub limits: Limits,
-    pub transport: Transport,
+    pub limits: SleeveLimits,
+    pub transport: SleeveTransport,
 }
 
 /// Next hop of a frame: the neighbour, and the overlay in use towards that neighbour.
@@ -160,9 +164,9 @@ pub struct PathState {
 pub enum NextHop {
     /// Sleeve, in this session.
     Sleeve(SessionId),
-    /// VXLAN (wire.md 8.1), with DF set. Worker threads write VXLAN packets when they relay frames from
-    /// sleeve to the fast path, and for frames too long for the fast path. The VNI consists of the short IDs
-    /// of the frame's source and destination peer.
+    /// VXLAN (wire.md 8.1), with DF set. Worker threads write VXLAN packets when they relay frames
+    /// from sleeve to the fast path, and for frames too long for the fast path. The VNI consists of
+    /// the short IDs of the frame's source and destination peer.
     Vxlan {
         /// Outer destination address.
         remote: SocketAddr,
@@ -177,37 +181,38 @@ pub enum NextHop {
 
 /// Forwarding tables of the worker threads, replaced as a whole when they change.
 #[derive(Debug, Clone, Default)]
-pub struct Tables {
-    /// MTU of this host's containers, in bytes, or 0 for no limit. Neighbours may send longer packets,
-    /// because sleeve carries longer packets than the fast path.
+pub struct SleeveTables {
+    /// MTU of this host's containers, in bytes, or 0 for no limit. Neighbours may send longer
+    /// packets, because sleeve carries longer packets than the fast path.
     pub mtu: u16,
     /// Names of the peers that own a short ID, including this host.
     pub by_id: BTreeMap<u16, PeerName>,
     /// Short IDs by peer name: the inverse of `by_id`.
     pub ids: HashMap<PeerName, u16>,
-    /// All known peers, including this host and peers without a short ID. Frames of unknown peers are
-    /// dropped.
+    /// All known peers, including this host and peers without a short ID. Frames of unknown peers
+    /// are dropped.
     pub known: HashSet<PeerName>,
     /// Next hop by destination peer. Peers without a route are absent.
     pub unicast: HashMap<PeerName, NextHop>,
-    /// Peers whose path opens at the first frame. Such a frame is reported as [`crate::PathInput::Demand`], and waits until the
-    /// peer is in `unicast`.
+    /// Peers whose path opens at the first frame. Such a frame is reported as
+    /// [`crate::PathInput::Demand`], and waits until the peer is in `unicast`.
     pub on_demand: HashSet<PeerName>,
-    /// Session in which the fragments for each peer leave this host: that with the peer itself, or with a relay. Its
-    /// transport is never [`Transport::Relay`].
+    /// Session in which the fragments for each peer leave this host: that with the peer itself, or
+    /// with a relay. Its transport is never [`SleeveTransport::Relay`].
     pub relays: HashMap<PeerName, SessionId>,
-    /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF programs are in
-    /// use, they serve the next hops on the fast path: see `FrameSource`.
+    /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF
+    /// programs are in use, they serve the next hops on the fast path: see `FrameSource`.
     pub floods: HashMap<PeerName, FloodTree>,
-    /// Whether these are one tree, as in a partial mesh. Only then do hosts with keys pass on the floods of others.
+    /// Whether these are one tree, as in a partial mesh. Only then do hosts with keys pass on the
+    /// floods of others.
     pub shares_tree: bool,
 }
 
 /// Position of this host in the broadcast tree of one origin.
 #[derive(Debug, Clone, Default)]
 pub struct FloodTree {
-    /// Neighbour from which broadcasts arrive along the tree. Broadcasts from other neighbours are not
-    /// relayed.
+    /// Neighbour from which broadcasts arrive along the tree. Broadcasts from other neighbours are
+    /// not relayed.
     pub from: Option<PeerName>,
     /// Neighbours to which broadcasts are relayed, with their next hops.
     pub hops: Vec<(PeerName, NextHop)>,

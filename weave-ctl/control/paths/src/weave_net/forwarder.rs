@@ -1,15 +1,16 @@
-//! Sleeve path of one connection: heartbeats, fragmentation test and path MTU (wire.md 6.5 to 6.7). Pure
-//! state machine.
+//! Sleeve path of one connection: heartbeats, fragmentation test and path MTU (wire.md 6.5 to 6.7).
+//! Pure state machine.
 //!
-//! Unlike in Weave Net 2, the path never fails for good: silence makes the path unhealthy, and the next heartbeat makes
-//! it healthy again. The remote receives the same packets as from Weave Net 2.
+//! Unlike in Weave Net 2, the path never fails for good: silence makes the path unhealthy, and the
+//! next heartbeat makes it healthy again. The remote receives the same packets as from Weave Net 2.
 //!
 //! # States
-//! The path is *unacknowledged* until the remote acknowledges a heartbeat, and then *established*, and either
-//! healthy or unhealthy.
+//! The path is *unacknowledged* until the remote acknowledges a heartbeat, and then *established*,
+//! and either healthy or unhealthy.
 //!
 //! # Invariants
-//! - The path is usable only if the remote's address is known, and heartbeats are acknowledged and arrive.
+//! - The path is usable only if the remote's address is known, and heartbeats are acknowledged and
+//!   arrive.
 //! - Fragmentation is tested only on an established path.
 
 use std::net::SocketAddr;
@@ -18,28 +19,28 @@ use std::time::Duration;
 use weave_types::Now;
 
 use super::heartbeat_timing::HeartbeatTiming;
-use super::pmtu::Search;
-use crate::sleeve::headers::Headers;
-use crate::sleeve::{Limits, PathEvent, SpecialFrame};
+use super::pmtu::PmtuSearch;
+use crate::sleeve::headers::SleeveHeaders;
+use crate::sleeve::{PathEvent, SleeveLimits, SpecialFrame};
 
 /// Tag of the control message that acknowledges a heartbeat (wire.md 7.4).
 pub const CONTROL_ACK: u8 = 1;
 /// Tag of the control message that acknowledges a fragmentation test.
 pub const CONTROL_FRAGMENTATION: u8 = 2;
-/// Tag of the control message that acknowledges an MTU test. The data is the overlay MTU, u16 in network byte
-/// order.
+/// Tag of the control message that acknowledges an MTU test. The data is the overlay MTU, u16 in
+/// network byte order.
 pub const CONTROL_MTU: u8 = 3;
 
-/// Interval between fragmentation tests, and between MTU provocations: oversized frames that make the kernel report the
-/// path's MTU.
+/// Interval between fragmentation tests, and between MTU provocations: oversized frames that make
+/// the kernel report the path's MTU.
 const TEST_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Maximum number of tests acknowledged in one second. An MTU search sends about 20 tests; more must not fill
-/// the control connection.
+/// Maximum number of tests acknowledged in one second. An MTU search sends about 20 tests; more
+/// must not fill the control connection.
 const MAX_REPLIES: u32 = 100;
 
 /// Action that the caller must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum ForwarderAction {
     /// Send a special frame to [`Forwarder::remote`], which is known.
     Send(SpecialFrame),
     /// Send a control message over TCP.
@@ -65,24 +66,30 @@ pub struct Forwarder {
     conn_uid: u64,
     remote: Option<SocketAddr>,
     timing: HeartbeatTiming,
-    search: Search,
+    search: PmtuSearch,
     fragmentation: bool,
-    /// Time of the next fragmentation test and MTU provocation, or `None` until the path is established.
+    /// Time of the next fragmentation test and MTU provocation, or `None` until the path is
+    /// established.
     next_tests: Option<Now>,
     /// Acknowledged tests: start of the current second, and their number since then.
     replies: (Now, u32),
 }
 
 impl Forwarder {
-    /// Creates the path of a new connection. `remote` is known if this host dialled. In that case the first
-    /// heartbeat is due at once.
+    /// Creates the path of a new connection. `remote` is known if this host dialled. In that case
+    /// the first heartbeat is due at once.
     #[must_use]
-    pub fn new(now: Now, conn_uid: u64, remote: Option<SocketAddr>, headers: Headers) -> Self {
+    pub fn new(
+        now: Now,
+        conn_uid: u64,
+        remote: Option<SocketAddr>,
+        headers: SleeveHeaders,
+    ) -> Self {
         Self {
             conn_uid,
             remote,
             timing: HeartbeatTiming::new(now),
-            search: Search::new(headers),
+            search: PmtuSearch::new(headers),
             fragmentation: false,
             next_tests: None,
             replies: (now, 0),
@@ -97,8 +104,8 @@ impl Forwarder {
 
     /// Size limits of the path.
     #[must_use]
-    pub fn limits(&self) -> Limits {
-        Limits {
+    pub fn limits(&self) -> SleeveLimits {
+        SleeveLimits {
             mtu: self.search.mtu(),
             max_payload: self.search.max_payload(),
             fragmentation: self.fragmentation,
@@ -117,8 +124,8 @@ impl Forwarder {
         self.search.is_searching()
     }
 
-    /// Returns whether frames can use the path: the remote's address is known, heartbeats are acknowledged,
-    /// and the remote's arrive.
+    /// Returns whether frames can use the path: the remote's address is known, heartbeats are
+    /// acknowledged, and the remote's arrive.
     #[must_use]
     pub fn usable(&self) -> bool {
         self.timing.usable() && self.remote.is_some()
@@ -130,8 +137,8 @@ impl Forwarder {
         self.timing.established()
     }
 
-    /// Handles a change of the overlay in use. `standby` means that frames use the fast path; sleeve then tests its MTU
-    /// less often.
+    /// Handles a change of the overlay in use. `standby` means that frames use the fast path;
+    /// sleeve then tests its MTU less often.
     pub fn set_standby(&mut self, now: Now, standby: bool) {
         self.search.set_standby(now, standby);
     }
@@ -146,7 +153,7 @@ impl Forwarder {
     }
 
     /// Handles the timers that have expired by `now`.
-    pub fn tick(&mut self, now: Now) -> Vec<Action> {
+    pub fn tick(&mut self, now: Now) -> Vec<ForwarderAction> {
         self.track_changes(|this, actions| {
             if this.timing.tick(now) {
                 actions.push(this.heartbeat());
@@ -154,8 +161,8 @@ impl Forwarder {
 
             if this.next_tests.is_some_and(|at| at <= now) {
                 this.next_tests = Some(now + TEST_INTERVAL);
-                // While no heartbeats arrive, no test would arrive either. The next heartbeat starts the
-                // tests again.
+                // While no heartbeats arrive, no test would arrive either. The next heartbeat
+                // starts the tests again.
                 if this.timing.healthy() {
                     this.start_tests(now, actions);
                 }
@@ -163,17 +170,17 @@ impl Forwarder {
 
             let test = this.search.tick(now);
             if test.is_some() && this.search.wants_hint() {
-                actions.push(Action::Send(SpecialFrame::MtuProvocation));
+                actions.push(ForwarderAction::Send(SpecialFrame::MtuProvocation));
             }
-            actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
+            actions.extend(test.map(|mtu| ForwarderAction::Send(SpecialFrame::MtuTest { mtu })));
         })
     }
 
     /// Handles an event reported by the worker threads.
-    pub fn on_event(&mut self, now: Now, event: PathEvent) -> Vec<Action> {
+    pub fn on_event(&mut self, now: Now, event: PathEvent) -> Vec<ForwarderAction> {
         self.track_changes(|this, actions| match event {
-            // Packets are sent from the local address of the TCP connection, so a heartbeat from the other address
-            // family could not be answered.
+            // Packets are sent from the local address of the TCP connection, so a heartbeat from
+            // the other address family could not be answered.
             PathEvent::Heartbeat { conn_uid, from }
                 if conn_uid == this.conn_uid && from.is_ipv4() =>
             {
@@ -188,17 +195,19 @@ impl Forwarder {
             }
             PathEvent::MtuHint { path_mtu } => {
                 let test = this.search.on_hint(now, path_mtu);
-                actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
+                actions
+                    .extend(test.map(|mtu| ForwarderAction::Send(SpecialFrame::MtuTest { mtu })));
             }
             PathEvent::TooBig { path_mtu } => {
                 let test = this.search.on_too_big(now, path_mtu);
-                actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
+                actions
+                    .extend(test.map(|mtu| ForwarderAction::Send(SpecialFrame::MtuTest { mtu })));
             }
         })
     }
 
     /// Handles a control message received over TCP. Unknown and short messages are ignored.
-    pub fn on_control(&mut self, now: Now, tag: u8, data: &[u8]) -> Vec<Action> {
+    pub fn on_control(&mut self, now: Now, tag: u8, data: &[u8]) -> Vec<ForwarderAction> {
         self.track_changes(|this, actions| match (tag, data) {
             (CONTROL_ACK, _) => this.on_ack(now, actions),
             (CONTROL_FRAGMENTATION, _) => this.fragmentation = this.established(),
@@ -206,16 +215,17 @@ impl Forwarder {
                 let test = this
                     .search
                     .on_test_acknowledged(now, u16::from_be_bytes([*high, *low]));
-                actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
+                actions
+                    .extend(test.map(|mtu| ForwarderAction::Send(SpecialFrame::MtuTest { mtu })));
             }
             _ => {}
         })
     }
 
-    fn on_heartbeat(&mut self, now: Now, from: SocketAddr, actions: &mut Vec<Action>) {
+    fn on_heartbeat(&mut self, now: Now, from: SocketAddr, actions: &mut Vec<ForwarderAction>) {
         let before = self.remote.replace(from);
         if before != Some(from) {
-            actions.push(Action::Moved);
+            actions.push(ForwarderAction::Moved);
         }
         if before.is_none() {
             actions.push(self.heartbeat());
@@ -223,7 +233,7 @@ impl Forwarder {
 
         let outcome = self.timing.on_heartbeat(now);
         if outcome.first {
-            actions.push(Action::Control {
+            actions.push(ForwarderAction::Control {
                 tag: CONTROL_ACK,
                 data: Vec::new(),
             });
@@ -235,28 +245,28 @@ impl Forwarder {
         }
     }
 
-    fn on_ack(&mut self, now: Now, actions: &mut Vec<Action>) {
+    fn on_ack(&mut self, now: Now, actions: &mut Vec<ForwarderAction>) {
         if self.timing.on_ack() {
-            actions.push(Action::Established);
+            actions.push(ForwarderAction::Established);
             self.start_tests(now, actions);
         }
     }
 
-    fn heartbeat(&self) -> Action {
-        Action::Send(SpecialFrame::Heartbeat {
+    fn heartbeat(&self) -> ForwarderAction {
+        ForwarderAction::Send(SpecialFrame::Heartbeat {
             conn_uid: self.conn_uid,
         })
     }
 
     /// Starts the fragmentation test and the MTU provocation now, and schedules the next ones.
-    fn start_tests(&mut self, now: Now, actions: &mut Vec<Action>) {
+    fn start_tests(&mut self, now: Now, actions: &mut Vec<ForwarderAction>) {
         self.next_tests = Some(now + TEST_INTERVAL);
         self.fragmentation = false;
-        actions.push(Action::Send(SpecialFrame::FragmentationTest));
-        actions.push(Action::Send(SpecialFrame::MtuProvocation));
+        actions.push(ForwarderAction::Send(SpecialFrame::FragmentationTest));
+        actions.push(ForwarderAction::Send(SpecialFrame::MtuProvocation));
     }
 
-    fn reply(&mut self, now: Now, tag: u8, data: Vec<u8>, actions: &mut Vec<Action>) {
+    fn reply(&mut self, now: Now, tag: u8, data: Vec<u8>, actions: &mut Vec<ForwarderAction>) {
         let (since, count) = &mut self.replies;
         if now.saturating_sub(*since) >= Duration::from_secs(1) {
             *since = now;
@@ -265,13 +275,16 @@ impl Forwarder {
 
         *count += 1;
         if *count <= MAX_REPLIES {
-            actions.push(Action::Control { tag, data });
+            actions.push(ForwarderAction::Control { tag, data });
         }
     }
 
-    /// Runs `event`, and adds an action for each property of the path that has changed. Nothing is sent while
-    /// the remote's address is not known.
-    fn track_changes(&mut self, event: impl FnOnce(&mut Self, &mut Vec<Action>)) -> Vec<Action> {
+    /// Runs `event`, and adds an action for each property of the path that has changed. Nothing is
+    /// sent while the remote's address is not known.
+    fn track_changes(
+        &mut self,
+        event: impl FnOnce(&mut Self, &mut Vec<ForwarderAction>),
+    ) -> Vec<ForwarderAction> {
         let usable = self.usable();
         let limits = self.limits();
 
@@ -281,17 +294,17 @@ impl Forwarder {
         if self.search.mtu() < limits.mtu && limits.mtu != u16::MAX {
             // The path's MTU has decreased. The kernel's fragments may no longer arrive.
             self.fragmentation = false;
-            actions.push(Action::Send(SpecialFrame::FragmentationTest));
+            actions.push(ForwarderAction::Send(SpecialFrame::FragmentationTest));
         }
         if self.remote.is_none() {
-            actions.retain(|action| !matches!(action, Action::Send(_)));
+            actions.retain(|action| !matches!(action, ForwarderAction::Send(_)));
         }
 
         if limits != self.limits() {
-            actions.push(Action::Limits);
+            actions.push(ForwarderAction::Limits);
         }
         if usable != self.usable() {
-            actions.push(Action::Changed);
+            actions.push(ForwarderAction::Changed);
         }
 
         actions
@@ -308,18 +321,18 @@ mod tests {
     const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 0, 2)), 6783);
     const OTHER_ADDRESS: SocketAddr =
         SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 9, 9)), 1024);
-    const SEALED: Headers = Headers {
+    const SEALED: SleeveHeaders = SleeveHeaders {
         ipv6: false,
         sealed: true,
     };
-    const BEAT: Action = Action::Send(SpecialFrame::Heartbeat { conn_uid: UID });
-    const ACK: Action = Action::Control {
+    const BEAT: ForwarderAction = ForwarderAction::Send(SpecialFrame::Heartbeat { conn_uid: UID });
+    const ACK: ForwarderAction = ForwarderAction::Control {
         tag: CONTROL_ACK,
         data: Vec::new(),
     };
-    const TESTS: [Action; 2] = [
-        Action::Send(SpecialFrame::FragmentationTest),
-        Action::Send(SpecialFrame::MtuProvocation),
+    const TESTS: [ForwarderAction; 2] = [
+        ForwarderAction::Send(SpecialFrame::FragmentationTest),
+        ForwarderAction::Send(SpecialFrame::MtuProvocation),
     ];
 
     fn at(seconds: f64) -> Now {
@@ -333,12 +346,12 @@ mod tests {
         }
     }
 
-    fn test(mtu: u16) -> Action {
-        Action::Send(SpecialFrame::MtuTest { mtu })
+    fn test(mtu: u16) -> ForwarderAction {
+        ForwarderAction::Send(SpecialFrame::MtuTest { mtu })
     }
 
     fn dialled() -> Forwarder {
-        Forwarder::new(at(0.0), UID, Some(ADDRESS), Headers::default())
+        Forwarder::new(at(0.0), UID, Some(ADDRESS), SleeveHeaders::default())
     }
 
     /// Returns an established path with an MTU of 1500 bytes.
@@ -358,7 +371,7 @@ mod tests {
         let mut forwarder = dialled();
         assert_eq!(
             forwarder.limits(),
-            Limits {
+            SleeveLimits {
                 mtu: 65535,
                 max_payload: 65507,
                 fragmentation: false
@@ -374,10 +387,10 @@ mod tests {
         assert_eq!(
             forwarder.on_control(at(0.3), CONTROL_ACK, &[]),
             [
-                Action::Established,
+                ForwarderAction::Established,
                 fragmentation,
                 provocation,
-                Action::Changed
+                ForwarderAction::Changed
             ]
         );
         assert_eq!(
@@ -387,16 +400,16 @@ mod tests {
         );
         assert_eq!(
             forwarder.on_event(at(0.3), PathEvent::TooBig { path_mtu: 1500 }),
-            [test(1438), Action::Limits]
+            [test(1438), ForwarderAction::Limits]
         );
         forwarder.on_control(at(0.31), CONTROL_MTU, &1438u16.to_be_bytes());
         assert_eq!(
             forwarder.on_control(at(0.31), CONTROL_FRAGMENTATION, &[]),
-            [Action::Limits]
+            [ForwarderAction::Limits]
         );
         assert_eq!(
             forwarder.limits(),
-            Limits {
+            SleeveLimits {
                 mtu: 1438,
                 max_payload: 1472,
                 fragmentation: true
@@ -429,7 +442,7 @@ mod tests {
         assert_eq!(forwarder.on_event(at(0.1), wrong_uid), []);
         assert_eq!(
             forwarder.on_event(at(0.2), beat(ADDRESS)),
-            [Action::Moved, BEAT, ACK]
+            [ForwarderAction::Moved, BEAT, ACK]
         );
         assert_eq!(forwarder.remote(), Some(ADDRESS));
     }
@@ -439,11 +452,14 @@ mod tests {
         let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED);
         assert_eq!(
             forwarder.on_control(at(0.1), CONTROL_ACK, &[]),
-            [Action::Established]
+            [ForwarderAction::Established]
         );
         assert!(!forwarder.usable());
         let contact = forwarder.on_event(at(0.2), beat(ADDRESS));
-        assert!(contact.contains(&Action::Changed) && contact.ends_with(&[Action::Changed]));
+        assert!(
+            contact.contains(&ForwarderAction::Changed)
+                && contact.ends_with(&[ForwarderAction::Changed])
+        );
         assert!(TESTS.iter().all(|test| contact.contains(test)));
     }
 
@@ -453,7 +469,12 @@ mod tests {
         let [fragmentation, provocation] = TESTS;
         assert_eq!(
             forwarder.on_event(at(9.0), beat(OTHER_ADDRESS)),
-            [Action::Moved, fragmentation, provocation, Action::Limits]
+            [
+                ForwarderAction::Moved,
+                fragmentation,
+                provocation,
+                ForwarderAction::Limits
+            ]
         );
         assert_eq!(forwarder.remote(), Some(OTHER_ADDRESS));
         assert!(forwarder.usable());
@@ -467,13 +488,13 @@ mod tests {
         forwarder.tick(at(60.95));
         assert!(forwarder.usable());
         let silent = forwarder.tick(at(61.0));
-        assert!(silent.contains(&Action::Changed) && !forwarder.usable());
+        assert!(silent.contains(&ForwarderAction::Changed) && !forwarder.usable());
         assert!(
             forwarder.tick(at(5000.0)).contains(&BEAT),
             "heartbeats are still sent"
         );
         let back = forwarder.on_event(at(5001.0), beat(ADDRESS));
-        assert!(back.contains(&Action::Changed) && forwarder.usable());
+        assert!(back.contains(&ForwarderAction::Changed) && forwarder.usable());
         assert!(back.contains(&TESTS[1]), "the path may be another one");
     }
 
@@ -488,7 +509,7 @@ mod tests {
             }
             for action in forwarder.tick(now) {
                 match action {
-                    Action::Send(SpecialFrame::MtuTest { mtu }) => {
+                    ForwarderAction::Send(SpecialFrame::MtuTest { mtu }) => {
                         forwarder.on_control(now, CONTROL_MTU, &mtu.to_be_bytes());
                     }
                     action if TESTS.contains(&action) => repeated.push((now, action)),
@@ -517,7 +538,7 @@ mod tests {
         let mut forwarder = running();
         let reply = |tag, data: &[u8]| {
             let data = data.to_vec();
-            [Action::Control { tag, data }]
+            [ForwarderAction::Control { tag, data }]
         };
         assert_eq!(
             forwarder.on_event(at(1.0), PathEvent::FragmentationTest),

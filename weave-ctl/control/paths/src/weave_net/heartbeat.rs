@@ -1,7 +1,8 @@
 //! Fast path of one connection: a state machine driven by heartbeats (wire.md 8.6). No I/O.
 //!
 //! # States
-//! The path is *unacknowledged* at first, then *usable* while heartbeats arrive, and *unusable* while they do not.
+//! The path is *unacknowledged* at first, then *usable* while heartbeats arrive, and *unusable*
+//! while they do not.
 //!
 //! # Invariants
 //! - No failure is final: the path is usable again when heartbeats return.
@@ -18,22 +19,22 @@ pub(crate) const CONTROL_ACK: u8 = 0;
 
 /// Action that the caller must carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Action {
-    /// Send a heartbeat to [`Path::remote`].
+pub(crate) enum HeartbeatAction {
+    /// Send a heartbeat to [`HeartbeatPath::remote`].
     SendHeartbeat,
     /// Send an acknowledgement over TCP ([`CONTROL_ACK`]).
     SendAck,
     /// The remote has acknowledged the first heartbeat.
     Established,
-    /// [`Path::usable`] has changed.
+    /// [`HeartbeatPath::usable`] has changed.
     Changed,
-    /// [`Path::remote`] has changed: heartbeats arrive from another address.
+    /// [`HeartbeatPath::remote`] has changed: heartbeats arrive from another address.
     Moved,
 }
 
 /// Fast path of one connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Path {
+pub(crate) struct HeartbeatPath {
     conn_uid: u64,
     remote: IpAddr,
     timing: HeartbeatTiming,
@@ -52,7 +53,7 @@ pub(crate) struct ReceivedHeartbeat {
     pub(crate) from: IpAddr,
 }
 
-impl Path {
+impl HeartbeatPath {
     /// Creates the path of a new connection. The first heartbeat is due at once.
     #[must_use]
     pub(crate) fn new(now: Now, conn_uid: u64, remote: IpAddr) -> Self {
@@ -69,7 +70,8 @@ impl Path {
         self.remote
     }
 
-    /// Returns whether frames can use the path: heartbeats are acknowledged, and the remote's arrive.
+    /// Returns whether frames can use the path: heartbeats are acknowledged, and the remote's
+    /// arrive.
     #[must_use]
     pub(crate) fn usable(&self) -> bool {
         self.timing.usable()
@@ -81,24 +83,29 @@ impl Path {
         self.timing.problem()
     }
 
-    /// Time at which [`Path::tick`] is due.
+    /// Time at which [`HeartbeatPath::tick`] is due.
     #[must_use]
     pub(crate) fn next_deadline(&self) -> Now {
         self.timing.next_deadline()
     }
 
     /// Handles the timers that have expired by `now`.
-    pub(crate) fn tick(&mut self, now: Now) -> Vec<Action> {
+    pub(crate) fn tick(&mut self, now: Now) -> Vec<HeartbeatAction> {
         self.track_changes(|path, actions| {
             if path.timing.tick(now) {
-                actions.push(Action::SendHeartbeat);
+                actions.push(HeartbeatAction::SendHeartbeat);
             }
         })
     }
 
     /// Handles a heartbeat from the remote peer. Invalid heartbeats are ignored.
-    pub(crate) fn on_heartbeat(&mut self, now: Now, heartbeat: ReceivedHeartbeat) -> Vec<Action> {
-        // This host sends from the address of the TCP connection, so it cannot answer a sender of the other IP family.
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        now: Now,
+        heartbeat: ReceivedHeartbeat,
+    ) -> Vec<HeartbeatAction> {
+        // This host sends from the address of the TCP connection, so it cannot answer a sender of
+        // the other IP family.
         let other_family = heartbeat.from.is_ipv4() != self.remote.is_ipv4();
         let damaged = heartbeat.frame_len as u16 != heartbeat.claimed_len;
         if heartbeat.conn_uid != self.conn_uid || other_family || damaged {
@@ -108,32 +115,35 @@ impl Path {
         self.track_changes(|path, actions| {
             if heartbeat.from != path.remote {
                 path.remote = heartbeat.from;
-                actions.push(Action::Moved);
+                actions.push(HeartbeatAction::Moved);
             }
 
             let outcome = path.timing.on_heartbeat(now);
             if outcome.first {
-                actions.push(Action::SendAck);
+                actions.push(HeartbeatAction::SendAck);
             }
         })
     }
 
     /// Handles an acknowledgement from the remote ([`CONTROL_ACK`]).
-    pub(crate) fn on_ack(&mut self) -> Vec<Action> {
+    pub(crate) fn on_ack(&mut self) -> Vec<HeartbeatAction> {
         self.track_changes(|path, actions| {
             if path.timing.on_ack() {
-                actions.push(Action::Established);
+                actions.push(HeartbeatAction::Established);
             }
         })
     }
 
-    /// Runs `event` and adds [`Action::Changed`] if the path's usability has changed.
-    fn track_changes(&mut self, event: impl FnOnce(&mut Self, &mut Vec<Action>)) -> Vec<Action> {
+    /// Runs `event` and adds [`HeartbeatAction::Changed`] if the path's usability has changed.
+    fn track_changes(
+        &mut self,
+        event: impl FnOnce(&mut Self, &mut Vec<HeartbeatAction>),
+    ) -> Vec<HeartbeatAction> {
         let before = self.usable();
         let mut actions = Vec::new();
         event(self, &mut actions);
         if before != self.usable() {
-            actions.push(Action::Changed);
+            actions.push(HeartbeatAction::Changed);
         }
         actions
     }
@@ -164,20 +174,23 @@ mod tests {
 
     #[test]
     fn heartbeats_are_frequent_until_the_first_acknowledgement() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS);
-        assert_eq!(path.tick(at(0.0)), [Action::SendHeartbeat]);
+        let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
+        assert_eq!(path.tick(at(0.0)), [HeartbeatAction::SendHeartbeat]);
         assert_eq!(path.next_deadline(), at(0.5));
         assert!(!path.usable());
-        assert_eq!(path.on_ack(), [Action::Established, Action::Changed]);
+        assert_eq!(
+            path.on_ack(),
+            [HeartbeatAction::Established, HeartbeatAction::Changed]
+        );
         assert_eq!(path.on_ack(), [], "once only");
         assert!(path.usable());
-        assert_eq!(path.tick(at(0.5)), [Action::SendHeartbeat]);
+        assert_eq!(path.tick(at(0.5)), [HeartbeatAction::SendHeartbeat]);
         assert_eq!(path.next_deadline(), at(10.0));
     }
 
     #[test]
     fn the_first_valid_heartbeat_is_acknowledged_once() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS);
+        let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
         for bad in [
             ReceivedHeartbeat {
                 conn_uid: 1,
@@ -190,38 +203,45 @@ mod tests {
         ] {
             assert_eq!(path.on_heartbeat(at(0.1), bad), []);
         }
-        assert_eq!(path.on_heartbeat(at(0.1), good(ADDRESS)), [Action::SendAck]);
+        assert_eq!(
+            path.on_heartbeat(at(0.1), good(ADDRESS)),
+            [HeartbeatAction::SendAck]
+        );
         assert_eq!(path.on_heartbeat(at(0.2), good(ADDRESS)), []);
     }
 
     #[test]
     fn a_silent_path_is_unhealthy_until_the_next_heartbeat() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS);
+        let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
         path.on_ack();
         path.on_heartbeat(at(1.0), good(ADDRESS));
-        assert!(path.tick(at(60.9)).contains(&Action::SendHeartbeat));
+        assert!(
+            path.tick(at(60.9))
+                .contains(&HeartbeatAction::SendHeartbeat)
+        );
         assert!(path.usable());
-        assert!(path.tick(at(61.0)).contains(&Action::Changed));
+        assert!(path.tick(at(61.0)).contains(&HeartbeatAction::Changed));
         assert!(!path.usable());
         assert_eq!(path.problem(), Some(HeartbeatProblem::TimedOut));
         assert!(
-            path.tick(at(200.0)).contains(&Action::SendHeartbeat),
+            path.tick(at(200.0))
+                .contains(&HeartbeatAction::SendHeartbeat),
             "heartbeats are still sent"
         );
         assert_eq!(
             path.on_heartbeat(at(201.0), good(ADDRESS)),
-            [Action::Changed]
+            [HeartbeatAction::Changed]
         );
         assert!(path.usable());
     }
 
     #[test]
     fn a_heartbeat_from_another_address_moves_the_path() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS);
+        let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
         let other_address = IpAddr::from([172, 31, 9, 9]);
         assert_eq!(
             path.on_heartbeat(at(0.1), good(other_address)),
-            [Action::Moved, Action::SendAck]
+            [HeartbeatAction::Moved, HeartbeatAction::SendAck]
         );
         assert_eq!(path.remote(), other_address);
     }
@@ -230,12 +250,15 @@ mod tests {
     fn frame_lengths_above_16_bits_wrap() {
         let bytes = crate::heartbeat::packet((1, 2), UID, 65535, 0);
         assert_eq!(bytes[30..32], [0, 13]);
-        let mut path = Path::new(at(0.0), UID, ADDRESS);
+        let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
         let heartbeat = ReceivedHeartbeat {
             frame_len: 65549,
             claimed_len: 13,
             ..good(ADDRESS)
         };
-        assert_eq!(path.on_heartbeat(at(0.1), heartbeat), [Action::SendAck]);
+        assert_eq!(
+            path.on_heartbeat(at(0.1), heartbeat),
+            [HeartbeatAction::SendAck]
+        );
     }
 }

@@ -1,9 +1,9 @@
-//! Heartbeat timing of one path between two peers: when to send the next heartbeat, and whether the path is
-//! healthy. Shared by the fast path and sleeve (wire.md 6.5, 8.6). Pure state machine.
+//! Heartbeat timing of one path between two peers: when to send the next heartbeat, and whether the
+//! path is healthy. Shared by the fast path and sleeve (wire.md 6.5, 8.6). Pure state machine.
 //!
 //! # States
-//! The state consists of two facts: the path is *established* (the remote has acknowledged a heartbeat), and it
-//! is *healthy* (heartbeats arrive here).
+//! The state consists of two facts: the path is *established* (the remote has acknowledged a
+//! heartbeat), and it is *healthy* (heartbeats arrive here).
 //!
 //! # Invariants
 //! - The path is usable exactly when both hold.
@@ -54,7 +54,8 @@ impl HeartbeatTiming {
         }
     }
 
-    /// Returns whether frames can use the path: heartbeats are acknowledged, and the remote's arrive.
+    /// Returns whether frames can use the path: heartbeats are acknowledged, and the remote's
+    /// arrive.
     #[must_use]
     pub(crate) fn usable(&self) -> bool {
         self.established && self.healthy
@@ -115,7 +116,8 @@ impl HeartbeatTiming {
         }
     }
 
-    /// Handles an acknowledgement from the remote. Returns true the first time: the path is established.
+    /// Handles an acknowledgement from the remote. Returns true the first time: the path is
+    /// established.
     pub(crate) fn on_ack(&mut self) -> bool {
         !std::mem::replace(&mut self.established, true)
     }

@@ -1,5 +1,5 @@
-//! Liveness check of sleeve, for as long as it carries frames. The tests are those of the path MTU, which Weave Net
-//! acknowledges over TCP (wire.md 6.7). Pure state machine.
+//! Liveness check of sleeve, for as long as it carries frames. The tests are those of the path MTU,
+//! which Weave Net acknowledges over TCP (wire.md 6.7). Pure state machine.
 //!
 //! # States
 //! The path is *idle* without traffic, and *tested* with it. It has *failed* after
@@ -17,7 +17,8 @@ use weave_types::Now;
 const INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between tests of a path that has failed.
 const RETRY: Duration = Duration::from_secs(1);
-/// Number of tests in a row without an acknowledgement at which the path has failed, 1.8 s after the first.
+/// Number of tests in a row without an acknowledgement at which the path has failed, 1.8 s after
+/// the first.
 const MAX_UNANSWERED: u8 = 7;
 
 /// Tests of one path.
@@ -47,7 +48,8 @@ impl LivenessCheck {
         self.due.get_or_insert(now);
     }
 
-    /// Treats the path as failed until a test has arrived: what has broken the fast path may have broken it too.
+    /// Treats the path as failed until a test has arrived: what has broken the fast path may have
+    /// broken it too.
     pub(crate) fn mark_suspect(&mut self, now: Now) {
         self.unanswered = MAX_UNANSWERED;
         self.due = Some(now);

@@ -1,5 +1,5 @@
-//! Paths to neighbours that run Weave Net 2, with its heartbeats, MTU tests and control messages (wire.md 6 to 8). This
-//! protocol is frozen. An event costs time for its own neighbour only.
+//! Paths to neighbours that run Weave Net 2, with its heartbeats, MTU tests and control messages
+//! (wire.md 6 to 8). This protocol is frozen. An event costs time for its own neighbour only.
 //!
 //! # States
 //! Each connection has a neighbour, whose overlay switch holds the state of its paths.
@@ -27,12 +27,12 @@ use weave_types::fallback::Fallback;
 use weave_types::name::PeerName;
 
 use self::forwarder::Forwarder;
-use self::heartbeat::{Path, ReceivedHeartbeat};
-use self::neighbour::Neighbour;
-use self::switch::{Action, Switch};
+use self::heartbeat::{HeartbeatPath, ReceivedHeartbeat};
+use self::neighbour::WeaveNetNeighbour;
+use self::switch::{OverlaySwitch, SwitchAction};
 use crate::adjacency::{Adjacency, PathStatus};
 use crate::esp::KeyParameters;
-use crate::sleeve::{PathEvent, Session, SleeveConnection};
+use crate::sleeve::{PathEvent, SleeveConnection, SleeveEncryption};
 use crate::{
     Config, KernelCommand, NewConnection, PathCommand, PathInput, PathOutput, SendError, SessionId,
     SleeveCommand, TrafficSource, UnderlayRoute,
@@ -52,16 +52,16 @@ pub enum TunnelEvent {
 }
 
 /// Paths to all neighbours that run Weave Net.
-pub(crate) struct Adapter {
+pub(crate) struct WeaveNetAdapter {
     config: Config,
-    neighbours: BTreeMap<ConnId, Neighbour>,
+    neighbours: BTreeMap<ConnId, WeaveNetNeighbour>,
     /// Next deadline of each neighbour.
     timers: BTreeSet<(Now, ConnId)>,
     is_changed: bool,
     out: Vec<PathOutput>,
 }
 
-impl Adapter {
+impl WeaveNetAdapter {
     pub(crate) fn new(config: Config) -> Self {
         Self {
             config,
@@ -114,7 +114,7 @@ impl Adapter {
     pub(crate) fn add(&mut self, now: Now, mesh: &Mesh, new: &NewConnection<'_>) {
         let conn = new.conn;
         let id = SessionId::Connection(conn);
-        let neighbour = match Neighbour::new(now, &self.config, new) {
+        let neighbour = match WeaveNetNeighbour::new(now, &self.config, new) {
             Ok(neighbour) => neighbour,
             Err(error) => return self.out.push(PathOutput::Close(conn, error.into())),
         };
@@ -123,7 +123,7 @@ impl Adapter {
             let connection = SleeveConnection {
                 id,
                 remote: neighbour.remote,
-                session: new.key.clone().map(|key| Session {
+                session: new.key.clone().map(|key| SleeveEncryption {
                     key,
                     outbound: new.outbound,
                     aes_gcm: false,
@@ -262,13 +262,14 @@ impl Adapter {
             .push(PathOutput::Command(PathCommand::Sleeve(command)));
     }
 
-    /// Passes an event to the switch of a connection, if that still exists, and carries out its actions.
+    /// Passes an event to the switch of a connection, if that still exists, and carries out its
+    /// actions.
     fn drive(
         &mut self,
         now: Now,
         mesh: &Mesh,
         conn: ConnId,
-        event: impl FnOnce(&mut Switch) -> Vec<Action>,
+        event: impl FnOnce(&mut OverlaySwitch) -> Vec<SwitchAction>,
     ) {
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
@@ -291,7 +292,7 @@ impl Adapter {
         }
     }
 
-    fn act(&mut self, now: Now, mesh: &Mesh, conn: ConnId, action: Action) {
+    fn act(&mut self, now: Now, mesh: &Mesh, conn: ConnId, action: SwitchAction) {
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
         };
@@ -299,9 +300,10 @@ impl Adapter {
         let session = SessionId::Connection(conn);
 
         match action {
-            // An acknowledged heartbeat moves frames to the path, and their next hop needs the route.
-            Action::FastdpHeartbeat if neighbour.route.is_none() => {}
-            Action::FastdpHeartbeat => match (
+            // An acknowledged heartbeat moves frames to the path, and their next hop needs the
+            // route.
+            SwitchAction::FastdpHeartbeat if neighbour.route.is_none() => {}
+            SwitchAction::FastdpHeartbeat => match (
                 neighbour.fast_path(mtu),
                 mesh.short_id_of(neighbour.remote),
                 mesh.short_id_of(self.config.name),
@@ -319,35 +321,35 @@ impl Adapter {
                 (Some(_), None, _) => neighbour.problem = Some(Fallback::NoShortId),
                 _ => {}
             },
-            Action::FastdpMoved => {
-                let Some(remote) = neighbour.switch.fastdp().map(Path::remote) else {
+            SwitchAction::FastdpMoved => {
+                let Some(remote) = neighbour.switch.fastdp().map(HeartbeatPath::remote) else {
                     return;
                 };
                 tracing::info!(address = %remote, "peer IP address changed");
                 self.kernel(KernelCommand::Reroute(session, remote));
                 self.is_changed = true;
             }
-            Action::UseKey(key) => self.kernel(KernelCommand::WeaveNetKey(conn, key)),
-            Action::Sleeve(special) => self.sleeve(SleeveCommand::Send(session, special)),
-            Action::SleeveChanged => {
+            SwitchAction::UseKey(key) => self.kernel(KernelCommand::WeaveNetKey(conn, key)),
+            SwitchAction::Sleeve(special) => self.sleeve(SleeveCommand::Send(session, special)),
+            SwitchAction::SleeveChanged => {
                 if let Some(state) = neighbour.sleeve_state(mtu) {
                     tracing::debug!(peer = %neighbour.remote, ?state, "sleeve changed");
                     self.sleeve(SleeveCommand::Update(session, state));
                 }
                 self.is_changed = true;
             }
-            Action::Control { index, tag, data } => self.out.push(PathOutput::Control {
+            SwitchAction::Control { index, tag, data } => self.out.push(PathOutput::Control {
                 conn,
                 index,
                 tag,
                 data,
             }),
-            Action::Established => self.out.push(PathOutput::Established(conn)),
-            Action::Changed => {
+            SwitchAction::Established => self.out.push(PathOutput::Established(conn)),
+            SwitchAction::Changed => {
                 neighbour.log_overlay_change(now, mesh);
                 self.is_changed = true;
             }
-            Action::Close => {
+            SwitchAction::Close => {
                 let reason = format!("no working forwarders to {}", neighbour.remote);
                 self.out
                     .push(PathOutput::Close(conn, ConnectionError::other(reason)));
@@ -359,7 +361,7 @@ impl Adapter {
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
         };
-        let Some(address) = neighbour.switch.fastdp().map(Path::remote) else {
+        let Some(address) = neighbour.switch.fastdp().map(HeartbeatPath::remote) else {
             return;
         };
 
@@ -381,7 +383,7 @@ impl Adapter {
     fn on_tunnel(&mut self, now: Now, mesh: &Mesh, conn: ConnId, event: TunnelEvent) {
         match event {
             TunnelEvent::Offer(key) => self.drive(now, mesh, conn, |switch| switch.send_key(&key)),
-            TunnelEvent::Encrypting => self.drive(now, mesh, conn, Switch::on_keys),
+            TunnelEvent::Encrypting => self.drive(now, mesh, conn, OverlaySwitch::on_keys),
             TunnelEvent::Unusable(error) => {
                 let why = Fallback::CannotEncrypt { error };
                 self.drive(now, mesh, conn, |switch| switch.disable_fastdp(now, why));

@@ -1,4 +1,5 @@
-//! State of one neighbour: its overlays, its underlay route, and the packet sizes that follow from them.
+//! State of one neighbour: its overlays, its underlay route, and the packet sizes that follow from
+//! them.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,17 +13,17 @@ use weave_types::name::PeerName;
 use weave_types::socket_address::is_link_local;
 
 use super::forwarder::Forwarder;
-use super::switch::{NoCommonOverlay, Switch, SwitchConfig};
+use super::switch::{NoCommonOverlay, OverlaySwitch, SwitchConfig};
 use crate::adjacency::{Adjacency, PathStatus};
 use crate::forwarding::{FastPath, Overlay, SleevePath};
 use crate::mtu::{ESP_OVERHEAD, WEAVE_NET_MTU};
-use crate::sleeve::headers::Headers;
-use crate::sleeve::{Limits, PathState, SLEEVE, Transport};
+use crate::sleeve::headers::SleeveHeaders;
+use crate::sleeve::{PathState, SLEEVE, SleeveLimits, SleeveTransport};
 use crate::{
-    Config, FASTDP, NewConnection, NewPath, Protection, SessionId, StackBypass, UnderlayRoute,
+    Config, FASTDP, NewConnection, NewPath, SessionId, StackBypass, UnderlayRoute, VxlanProtection,
 };
 
-/// Result of [`Neighbour::vxlan_limit`].
+/// Result of [`WeaveNetNeighbour::vxlan_limit`].
 pub(crate) struct VxlanLimit {
     pub(crate) bytes: u32,
     may_fragment: bool,
@@ -30,28 +31,29 @@ pub(crate) struct VxlanLimit {
 
 /// No overlay can be used on a connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unusable {
+pub(crate) enum NoUsableOverlay {
     #[error("the peer runs Weave Net 2, which needs IPv4: connect to its IPv4 address")]
     WeaveNetOverIpv6,
     #[error(transparent)]
     NoCommonOverlay(#[from] NoCommonOverlay),
 }
 
-impl From<Unusable> for ConnectionError {
-    fn from(error: Unusable) -> Self {
+impl From<NoUsableOverlay> for ConnectionError {
+    fn from(error: NoUsableOverlay) -> Self {
         match error {
-            Unusable::WeaveNetOverIpv6 => Self::other(error),
-            Unusable::NoCommonOverlay(_) => Self::new(ErrorKind::NoCommonOverlay, error),
+            NoUsableOverlay::WeaveNetOverIpv6 => Self::other(error),
+            NoUsableOverlay::NoCommonOverlay(_) => Self::new(ErrorKind::NoCommonOverlay, error),
         }
     }
 }
 
 /// Directly connected peer that runs Weave Net.
-pub(crate) struct Neighbour {
+pub(crate) struct WeaveNetNeighbour {
     pub(crate) remote: PeerName,
     /// State of both overlays and the choice between them.
-    pub(crate) switch: Switch,
-    /// Path that the host has been told to set up. Its port is that of VXLAN in both directions (wire.md 8.2).
+    pub(crate) switch: OverlaySwitch,
+    /// Path that the host has been told to set up. Its port is that of VXLAN in both directions
+    /// (wire.md 8.2).
     pub(crate) path: NewPath,
     /// Overlay MTU that the neighbour is assumed to have, in bytes.
     remote_mtu: u32,
@@ -71,17 +73,17 @@ pub(crate) struct Neighbour {
     logged: Option<Overlay>,
 }
 
-impl Neighbour {
+impl WeaveNetNeighbour {
     /// Chooses the overlays that a new connection tries.
     pub(crate) fn new(
         now: Now,
         config: &Config,
         new: &NewConnection<'_>,
-    ) -> Result<Self, Unusable> {
+    ) -> Result<Self, NoUsableOverlay> {
         let local = new.local;
         let remote = new.remote;
         if remote.is_ipv6() {
-            return Err(Unusable::WeaveNetOverIpv6);
+            return Err(NoUsableOverlay::WeaveNetOverIpv6);
         }
 
         let fastdp = match &config.no_fastdp {
@@ -97,7 +99,7 @@ impl Neighbour {
             fastdp,
             // The accepting side learns the address from the first heartbeat (wire.md 6.5).
             sleeve: new.outbound.then_some(remote),
-            headers: Headers {
+            headers: SleeveHeaders {
                 ipv6: false,
                 sealed: new.key.is_some(),
             },
@@ -108,7 +110,7 @@ impl Neighbour {
         } else {
             config.port
         };
-        let switch = Switch::new(now, switch)?;
+        let switch = OverlaySwitch::new(now, switch)?;
 
         Ok(Self {
             remote: new.features.name,
@@ -121,7 +123,7 @@ impl Neighbour {
                 protection: new
                     .key
                     .clone()
-                    .map_or(Protection::None, Protection::WeaveNet),
+                    .map_or(VxlanProtection::None, VxlanProtection::WeaveNet),
             },
             switch,
             remote_mtu: config.mtu.of_weave_net(),
@@ -170,8 +172,8 @@ impl Neighbour {
     }
 
     /// Returns the kind of sleeve's headers.
-    fn headers(&self) -> Headers {
-        Headers {
+    fn headers(&self) -> SleeveHeaders {
+        SleeveHeaders {
             ipv6: false,
             sealed: self.is_encrypted(),
         }
@@ -187,7 +189,8 @@ impl Neighbour {
         OVERHEAD + u32::from(self.is_encrypted()) * ESP_OVERHEAD
     }
 
-    /// Returns the maximum inner packet size for an outer one, in bytes. ESP pads packets to a multiple of four.
+    /// Returns the maximum inner packet size for an outer one, in bytes. ESP pads packets to a
+    /// multiple of four.
     fn inner_mtu(&self, outer: u32) -> u32 {
         let inner = outer.saturating_sub(self.overhead());
         if self.is_encrypted() {
@@ -207,14 +210,16 @@ impl Neighbour {
         Some(self.inner_mtu(self.switch.path_mtu()?.into()))
     }
 
-    /// Returns the maximum inner packet size on the fast path, in bytes. `local_mtu` is this host's overlay MTU.
+    /// Returns the maximum inner packet size on the fast path, in bytes. `local_mtu` is this host's
+    /// overlay MTU.
     pub(crate) fn mtu(&self, local_mtu: u32) -> u32 {
         let limits = [Some(self.remote_mtu), self.known_mtu(), self.path_mtu()];
         limits.into_iter().flatten().fold(local_mtu, u32::min)
     }
 
-    /// Returns the maximum inner packet size that VXLAN can carry, in bytes, and whether the kernel may fragment longer
-    /// packets. It may not if containers of this host send such packets, because no probe shows that the fragments arrive.
+    /// Returns the maximum inner packet size that VXLAN can carry, in bytes, and whether the kernel
+    /// may fragment longer packets. It may not if containers of this host send such packets,
+    /// because no probe shows that the fragments arrive.
     pub(crate) fn vxlan_limit(&self, local_mtu: u32) -> VxlanLimit {
         let mtu = self.mtu(local_mtu);
         let known = self.known_mtu().unwrap_or(local_mtu);
@@ -243,9 +248,10 @@ impl Neighbour {
         }
     }
 
-    /// Returns the size limits of sleeve, from its probes. Probes take half a minute if the neighbour's MTU is much
-    /// smaller, so the assumed MTU is used as well. `local_mtu` is this host's overlay MTU.
-    pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<Limits> {
+    /// Returns the size limits of sleeve, from its probes. Probes take half a minute if the
+    /// neighbour's MTU is much smaller, so the assumed MTU is used as well. `local_mtu` is this
+    /// host's overlay MTU.
+    pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<SleeveLimits> {
         let found = self.switch.sleeve()?.limits();
         let assumed = (self.remote_mtu < local_mtu).then_some(self.remote_mtu);
         let Some(assumed) = assumed.and_then(|mtu| u16::try_from(mtu).ok()) else {
@@ -254,7 +260,7 @@ impl Neighbour {
 
         let headers = self.headers();
         let packet = assumed.saturating_add(headers.mtu_overhead() - headers.ip_udp());
-        Some(Limits {
+        Some(SleeveLimits {
             mtu: found.mtu.min(assumed),
             max_payload: found.max_payload.min(packet),
             ..found
@@ -268,12 +274,13 @@ impl Neighbour {
             local: self.path.local,
             remote: sleeve.remote(),
             limits: self.sleeve_limits(local_mtu)?,
-            transport: Transport::Udp,
+            transport: SleeveTransport::Udp,
         })
     }
 
-    /// Returns the length of the IP packet whose arrival a control message confirms, if the host has to know it: the VXLAN
-    /// device believes every ICMP error, so a forged one may be what stops the fast path.
+    /// Returns the length of the IP packet whose arrival a control message confirms, if the host
+    /// has to know it: the VXLAN device believes every ICMP error, so a forged one may be what
+    /// stops the fast path.
     pub(crate) fn validated_length(
         &mut self,
         now: Now,
@@ -298,7 +305,8 @@ impl Neighbour {
         Some(bytes)
     }
 
-    /// Returns whether the host's owner allows stack bypass. Weave Net cannot validate it, so it is then used.
+    /// Returns whether the host's owner allows stack bypass. Weave Net cannot validate it, so it is
+    /// then used.
     fn may_skip_stack(&self) -> bool {
         !self.is_encrypted()
             && self
@@ -317,8 +325,8 @@ impl Neighbour {
         }
     }
 
-    /// Returns the fast path for the forwarding tables. Without a route it is not usable, but the neighbour may already
-    /// send on it. `local_mtu` is this host's overlay MTU.
+    /// Returns the fast path for the forwarding tables. Without a route it is not usable, but the
+    /// neighbour may already send on it. `local_mtu` is this host's overlay MTU.
     pub(crate) fn fast_path(&self, local_mtu: u32) -> Option<FastPath> {
         let path = self.switch.fastdp()?;
         let route = self.route.as_ref();

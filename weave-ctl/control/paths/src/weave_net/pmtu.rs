@@ -1,17 +1,18 @@
-//! Path MTU discovery (wire.md 6.7): finds the largest packet that arrives, and verifies the result from time
-//! to time. Pure state machine.
+//! Path MTU discovery (wire.md 6.7): finds the largest packet that arrives, and verifies the result
+//! from time to time. Pure state machine.
 //!
-//! All MTUs are overlay MTUs in bytes, except the path MTU in `Search::on_too_big` and `Search::on_hint`.
+//! All MTUs are overlay MTUs in bytes, except the path MTU in `PmtuSearch::on_too_big` and
+//! `PmtuSearch::on_hint`.
 //!
 //! The first search works as in Weave Net 2: it starts with the MTU of the route, and searches
-//! downwards. That MTU is used until a test shows that it is too large. The result is *confirmed*. A
-//! confirmed MTU stays in use while a larger one is searched for. It is tested every ten seconds, and
-//! replaced by a smaller one only if the route has it, or if smaller packets arrive while packets of
-//! this size do not. An ICMP error only suggests which size to test.
+//! downwards. That MTU is used until a test shows that it is too large. The result is *confirmed*.
+//! A confirmed MTU stays in use while a larger one is searched for. It is tested every ten seconds,
+//! and replaced by a smaller one only if the route has it, or if smaller packets arrive while
+//! packets of this size do not. An ICMP error only suggests which size to test.
 //!
 //! # States
-//! The search is *idle*, or runs a test: *down* or *up* to find the MTU, to *verify* the one in use, or for a
-//! *smaller* size after that has failed.
+//! The search is *idle*, or runs a test: *down* or *up* to find the MTU, to *verify* the one in
+//! use, or for a *smaller* size after that has failed.
 //!
 //! # Invariants
 //! - At most one size is under test.
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use crate::sleeve::headers::{Headers, MAX_PAYLOAD};
+use crate::sleeve::headers::{MAX_PAYLOAD, SleeveHeaders};
 
 /// Minimum overlay MTU that is assumed to work on every path, in bytes.
 pub const MIN_MTU: u16 = 552;
@@ -40,7 +41,7 @@ const MTU_LIMITED_VERIFY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Purpose of a test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum SizeTestPurpose {
     /// Search downwards, as in Weave Net 2. The MTU in use is the largest that may still work.
     Down,
     /// Search upwards. The MTU in use is the largest that is known to work.
@@ -53,8 +54,8 @@ enum Purpose {
 
 /// Test of one packet size.
 #[derive(Debug, Clone, Copy)]
-struct Test {
-    purpose: Purpose,
+struct SizeTest {
+    purpose: SizeTestPurpose,
     candidate: u16,
     sent: u32,
     /// Time at which the test is repeated or has failed.
@@ -63,8 +64,8 @@ struct Test {
 
 /// Path MTU discovery of one path.
 #[derive(Debug, Clone)]
-pub(crate) struct Search {
-    headers: Headers,
+pub(crate) struct PmtuSearch {
+    headers: SleeveHeaders,
     mtu: u16,
     max_payload: u16,
     /// A packet of the MTU in use has arrived.
@@ -75,16 +76,16 @@ pub(crate) struct Search {
     upper: u16,
     /// Largest size that the route allows.
     ceiling: u16,
-    test: Option<Test>,
+    test: Option<SizeTest>,
     verify_at: Option<Now>,
     /// Frames use another path.
     standby: bool,
 }
 
-impl Search {
+impl PmtuSearch {
     /// Creates a search without any information: all sizes are assumed to work.
     #[must_use]
-    pub(crate) fn new(headers: Headers) -> Self {
+    pub(crate) fn new(headers: SleeveHeaders) -> Self {
         Self {
             headers,
             mtu: u16::MAX,
@@ -99,8 +100,8 @@ impl Search {
         }
     }
 
-    /// Handles a change of the overlay in use; `standby` means that frames use another path. When frames return to this
-    /// path, its MTU is tested at once.
+    /// Handles a change of the overlay in use; `standby` means that frames use another path. When
+    /// frames return to this path, its MTU is tested at once.
     pub(crate) fn set_standby(&mut self, now: Now, standby: bool) {
         if std::mem::replace(&mut self.standby, standby) != standby {
             let next = if standby { now + self.interval() } else { now };
@@ -133,14 +134,14 @@ impl Search {
         self.max_payload
     }
 
-    /// Time at which [`Search::tick`] is due.
+    /// Time at which [`PmtuSearch::tick`] is due.
     #[must_use]
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         self.test.map(|test| test.due).or(self.verify_at)
     }
 
-    /// Handles the certain knowledge that the route carries IP packets of at most `path_mtu` bytes. Like the
-    /// other handlers, returns the overlay MTU to test now, if any.
+    /// Handles the certain knowledge that the route carries IP packets of at most `path_mtu` bytes.
+    /// Like the other handlers, returns the overlay MTU to test now, if any.
     pub(crate) fn on_too_big(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
         let mtu = path_mtu
             .saturating_sub(self.headers.mtu_overhead())
@@ -149,8 +150,8 @@ impl Search {
         self.upper = self.upper.min(mtu + 1);
 
         let known = match self.test {
-            Some(Test {
-                purpose: Purpose::Down | Purpose::Up,
+            Some(SizeTest {
+                purpose: SizeTestPurpose::Down | SizeTestPurpose::Up,
                 candidate,
                 ..
             }) => mtu >= candidate,
@@ -165,25 +166,26 @@ impl Search {
         if self.confirmed && mtu >= self.mtu {
             self.lower = self.mtu;
             if mtu == self.mtu {
-                return self.bisect(now, Purpose::Up);
+                return self.bisect(now, SizeTestPurpose::Up);
             }
-            return self.start(now, Purpose::Up, mtu);
+            return self.start(now, SizeTestPurpose::Up, mtu);
         }
 
         self.confirmed = false;
         self.lower = MIN_MTU;
         self.set(mtu);
-        self.start(now, Purpose::Down, mtu)
+        self.start(now, SizeTestPurpose::Down, mtu)
     }
 
-    /// Returns whether tests of the MTU in use keep getting lost, so that [`Search::on_hint`] could shorten the search.
+    /// Returns whether tests of the MTU in use keep getting lost, so that [`PmtuSearch::on_hint`]
+    /// could shorten the search.
     pub(crate) fn wants_hint(&self) -> bool {
         self.test
             .is_some_and(|test| test.candidate == self.mtu && test.sent >= MAX_LOST_TESTS)
     }
 
-    /// Handles an unvalidated claim that the path carries IP packets of at most `path_mtu` bytes. That size is used only if
-    /// its test overtakes several tests of the MTU in use.
+    /// Handles an unvalidated claim that the path carries IP packets of at most `path_mtu` bytes.
+    /// That size is used only if its test overtakes several tests of the MTU in use.
     pub(crate) fn on_hint(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
         let mtu = path_mtu
             .saturating_sub(self.headers.mtu_overhead())
@@ -192,33 +194,36 @@ impl Search {
         if mtu >= self.mtu {
             None
         } else if self.confirmed && self.test.is_none() {
-            self.start(now, Purpose::Verify, self.mtu)
+            self.start(now, SizeTestPurpose::Verify, self.mtu)
         } else {
             self.wants_hint()
-                .then(|| self.start(now, Purpose::Smaller, mtu))?
+                .then(|| self.start(now, SizeTestPurpose::Smaller, mtu))?
         }
     }
 
-    /// Handles the acknowledgement of a test. Sizes other than the one under test and the suspect one are ignored.
+    /// Handles the acknowledgement of a test. Sizes other than the one under test and the suspect
+    /// one are ignored.
     pub(crate) fn on_test_acknowledged(&mut self, now: Now, mtu: u16) -> Option<u16> {
         let test = self.test?;
         match test.purpose {
-            Purpose::Verify | Purpose::Smaller if mtu == self.mtu => return self.try_larger(now),
+            SizeTestPurpose::Verify | SizeTestPurpose::Smaller if mtu == self.mtu => {
+                return self.try_larger(now);
+            }
             _ if mtu != test.candidate => return None,
-            Purpose::Smaller if mtu > MIN_MTU => {
+            SizeTestPurpose::Smaller if mtu > MIN_MTU => {
                 self.set(mtu);
                 return self.try_larger(now);
             }
-            Purpose::Smaller => self.upper = self.mtu,
-            Purpose::Verify | Purpose::Down | Purpose::Up => {}
+            SizeTestPurpose::Smaller => self.upper = self.mtu,
+            SizeTestPurpose::Verify | SizeTestPurpose::Down | SizeTestPurpose::Up => {}
         }
 
         self.lower = mtu;
         let purpose = match test.purpose {
-            Purpose::Down => Purpose::Down,
+            SizeTestPurpose::Down => SizeTestPurpose::Down,
             _ => {
                 self.set(mtu);
-                Purpose::Up
+                SizeTestPurpose::Up
             }
         };
         self.bisect(now, purpose)
@@ -228,7 +233,7 @@ impl Search {
     pub(crate) fn tick(&mut self, now: Now) -> Option<u16> {
         let Some(test) = &mut self.test else {
             self.verify_at.filter(|at| *at <= now)?;
-            return self.start(now, Purpose::Verify, self.mtu);
+            return self.start(now, SizeTestPurpose::Verify, self.mtu);
         };
         if now < test.due {
             return None;
@@ -240,16 +245,16 @@ impl Search {
             return Some(test.candidate);
         }
 
-        let Test {
+        let SizeTest {
             purpose, candidate, ..
         } = *test;
         match purpose {
-            Purpose::Verify | Purpose::Smaller if candidate > MIN_MTU => {
-                self.start(now, Purpose::Smaller, MIN_MTU)
+            SizeTestPurpose::Verify | SizeTestPurpose::Smaller if candidate > MIN_MTU => {
+                self.start(now, SizeTestPurpose::Smaller, MIN_MTU)
             }
             // No packet arrives: the cause is not the size.
-            Purpose::Verify | Purpose::Smaller => self.finish(now),
-            Purpose::Down | Purpose::Up => {
+            SizeTestPurpose::Verify | SizeTestPurpose::Smaller => self.finish(now),
+            SizeTestPurpose::Down | SizeTestPurpose::Up => {
                 self.upper = candidate;
                 self.bisect(now, purpose)
             }
@@ -262,9 +267,9 @@ impl Search {
         self.max_payload = mtu.saturating_add(overhead).min(MAX_PAYLOAD);
     }
 
-    fn start(&mut self, now: Now, purpose: Purpose, candidate: u16) -> Option<u16> {
+    fn start(&mut self, now: Now, purpose: SizeTestPurpose, candidate: u16) -> Option<u16> {
         self.verify_at = None;
-        self.test = Some(Test {
+        self.test = Some(SizeTest {
             purpose,
             candidate,
             sent: 1,
@@ -273,9 +278,9 @@ impl Search {
         Some(candidate)
     }
 
-    /// Tests the middle between the largest size that works and the smallest that does not, until they are
-    /// adjacent.
-    fn bisect(&mut self, now: Now, purpose: Purpose) -> Option<u16> {
+    /// Tests the middle between the largest size that works and the smallest that does not, until
+    /// they are adjacent.
+    fn bisect(&mut self, now: Now, purpose: SizeTestPurpose) -> Option<u16> {
         if self.lower + 1 >= self.upper {
             self.set(self.lower);
             return self.finish(now);
@@ -291,7 +296,7 @@ impl Search {
 
         self.lower = self.mtu;
         self.upper = self.ceiling.saturating_add(1);
-        self.start(now, Purpose::Up, self.mtu + 1)
+        self.start(now, SizeTestPurpose::Up, self.mtu + 1)
     }
 
     /// Returns the time between two tests of the MTU in use.
@@ -318,17 +323,17 @@ mod tests {
 
     use super::*;
 
-    const HEADERS: Headers = Headers {
+    const HEADERS: SleeveHeaders = SleeveHeaders {
         ipv6: false,
         sealed: false,
     };
     const PLAIN: u16 = HEADERS.mtu_overhead();
     const IP_UDP: u16 = HEADERS.ip_udp();
 
-    /// Simulates a path that silently drops packets longer than `limit`, while the kernel reports `kernel_mtu`.
-    /// Runs until the search ends, and returns the sizes tested.
+    /// Simulates a path that silently drops packets longer than `limit`, while the kernel reports
+    /// `kernel_mtu`. Runs until the search ends, and returns the sizes tested.
     fn simulate(
-        search: &mut Search,
+        search: &mut PmtuSearch,
         now: &mut Now,
         mut test: Option<u16>,
         limit: u16,
@@ -354,8 +359,8 @@ mod tests {
         }
     }
 
-    fn confirmed(limit: u16, kernel_mtu: u16) -> (Search, Now, Vec<u16>) {
-        let mut search = Search::new(HEADERS);
+    fn confirmed(limit: u16, kernel_mtu: u16) -> (PmtuSearch, Now, Vec<u16>) {
+        let mut search = PmtuSearch::new(HEADERS);
         let mut now = Now::ZERO;
         let first = search.on_too_big(now, kernel_mtu);
         let tested = simulate(&mut search, &mut now, first, limit, kernel_mtu);
@@ -363,7 +368,7 @@ mod tests {
     }
 
     /// Runs the next test of the MTU in use and the search that may follow.
-    fn verify(search: &mut Search, now: &mut Now, limit: u16, kernel_mtu: u16) -> Vec<u16> {
+    fn verify(search: &mut PmtuSearch, now: &mut Now, limit: u16, kernel_mtu: u16) -> Vec<u16> {
         *now = search.next_deadline().unwrap();
         let first = search.tick(*now);
         simulate(search, now, first, limit, kernel_mtu)
@@ -377,7 +382,7 @@ mod tests {
             (1438, 1472, vec![1438])
         );
         assert_eq!(now, Now::ZERO);
-        let mut sealed = Search::new(Headers {
+        let mut sealed = PmtuSearch::new(SleeveHeaders {
             sealed: true,
             ..HEADERS
         });
@@ -405,7 +410,7 @@ mod tests {
 
     #[test]
     fn the_timeout_doubles_with_each_test() {
-        let mut search = Search::new(HEADERS);
+        let mut search = PmtuSearch::new(HEADERS);
         search.on_too_big(Now::ZERO, 1500);
         let mut gaps = Vec::new();
         let mut now = Now::ZERO;
@@ -420,7 +425,7 @@ mod tests {
 
     #[test]
     fn acknowledgements_of_other_sizes_are_ignored() {
-        let mut search = Search::new(HEADERS);
+        let mut search = PmtuSearch::new(HEADERS);
         assert_eq!(
             search.on_test_acknowledged(Now::ZERO, 59986),
             None,
@@ -441,7 +446,7 @@ mod tests {
         for path_mtu in [0, 1, 27, 61, 62, 552, 613, 614] {
             let (search, _, _) = confirmed(path_mtu.max(614), path_mtu.max(614));
             assert_eq!(search.mtu(), MIN_MTU);
-            let mut fresh = Search::new(HEADERS);
+            let mut fresh = PmtuSearch::new(HEADERS);
             assert_eq!(
                 fresh.on_too_big(Now::ZERO, path_mtu),
                 Some(MIN_MTU),
@@ -449,7 +454,7 @@ mod tests {
             );
         }
         assert_eq!(
-            Search::new(HEADERS).on_too_big(Now::ZERO, u16::MAX),
+            PmtuSearch::new(HEADERS).on_too_big(Now::ZERO, u16::MAX),
             Some(65473)
         );
     }
@@ -501,7 +506,7 @@ mod tests {
     }
 
     /// Lets the test of the MTU in use go unanswered until a hint is wanted.
-    fn lose_tests(search: &mut Search, now: &mut Now) {
+    fn lose_tests(search: &mut PmtuSearch, now: &mut Now) {
         while !search.wants_hint() {
             *now = search.next_deadline().unwrap();
             search.tick(*now);
@@ -553,11 +558,11 @@ mod tests {
         fn the_search_finds_the_mtu_of_any_path(
             limits in prop::collection::vec((614u16..9100, 0u16..3000), 1..6),
         ) {
-            let mut search = Search::new(HEADERS);
+            let mut search = PmtuSearch::new(HEADERS);
             let mut now = Now::ZERO;
             for (limit, hidden) in limits {
-                // After the kernel's report, the MTU is verified twice: the first test notices a change, the
-                // second confirms the result.
+                // After the kernel's report, the MTU is verified twice: the first test notices a
+                // change, the second confirms the result.
                 let test = search.on_too_big(now, limit + hidden);
                 simulate(&mut search, &mut now, test, limit, limit + hidden);
                 for _ in 0..2 {
@@ -570,7 +575,7 @@ mod tests {
 
         #[test]
         fn the_mtu_stays_within_bounds_for_any_events(events in prop::collection::vec((0u8..4, any::<u16>()), 0..200)) {
-            let mut search = Search::new(HEADERS);
+            let mut search = PmtuSearch::new(HEADERS);
             let mut now = Now::ZERO;
             let mut under_test = u16::MAX;
             for (event, value) in events {

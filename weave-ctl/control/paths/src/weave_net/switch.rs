@@ -1,5 +1,5 @@
-//! Overlay switch of one neighbour (wire.md 7): runs the fast path and sleeve side by side, and selects the
-//! preferred overlay that works. No I/O.
+//! Overlay switch of one neighbour (wire.md 7): runs the fast path and sleeve side by side, and
+//! selects the preferred overlay that works. No I/O.
 //!
 //! # States
 //! The selected overlay is *none* at first, and then *fastdp* or *sleeve*.
@@ -16,13 +16,13 @@ use weave_types::Now;
 use weave_types::fallback::Fallback;
 
 use super::forwarder::{self, Forwarder};
-use super::heartbeat::{self, CONTROL_ACK, Path, ReceivedHeartbeat};
+use super::heartbeat::{self, CONTROL_ACK, HeartbeatPath, ReceivedHeartbeat};
 use super::key_message;
 use super::liveness::LivenessCheck;
 use crate::FASTDP;
 use crate::esp::KeyParameters;
 use crate::forwarding::Overlay;
-use crate::sleeve::headers::Headers;
+use crate::sleeve::headers::SleeveHeaders;
 use crate::sleeve::{PathEvent, SLEEVE, SpecialFrame};
 
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
@@ -30,7 +30,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Action that the caller must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum SwitchAction {
     /// Send a heartbeat on the fast path.
     FastdpHeartbeat,
     /// The remote's address on the fast path has changed.
@@ -52,17 +52,18 @@ pub(crate) enum Action {
     },
     /// The first path works: the connection is established.
     Established,
-    /// [`Switch::overlay`] or [`Switch::reason`] may have changed.
+    /// [`OverlaySwitch::overlay`] or [`OverlaySwitch::reason`] may have changed.
     Changed,
     /// No path works any more: close the TCP connection.
     Close,
 }
 
-/// Parameters of a new [`Switch`].
+/// Parameters of a new [`OverlaySwitch`].
 pub(crate) struct SwitchConfig<'a> {
     /// UID of the connection.
     pub(crate) conn_uid: u64,
-    /// Overlays that this host offers, in any order: the order of preference is fixed (wire.md 7.2).
+    /// Overlays that this host offers, in any order: the order of preference is fixed (wire.md
+    /// 7.2).
     pub(crate) ours: &'a [&'a str],
     /// Overlays that the remote offers.
     pub(crate) theirs: &'a [String],
@@ -71,7 +72,7 @@ pub(crate) struct SwitchConfig<'a> {
     /// The remote's UDP address on sleeve if known.
     pub(crate) sleeve: Option<SocketAddr>,
     /// Kind of the headers on sleeve. If sleeve is encrypted, so is the fast path.
-    pub(crate) headers: Headers,
+    pub(crate) headers: SleeveHeaders,
 }
 
 /// The two peers have no overlay in common.
@@ -81,9 +82,9 @@ pub(crate) struct NoCommonOverlay;
 
 /// Both paths to one neighbour, and the choice between them.
 #[derive(Debug)]
-pub(crate) struct Switch {
+pub(crate) struct OverlaySwitch {
     conn_uid: u64,
-    fastdp: Option<(u8, Path)>,
+    fastdp: Option<(u8, HeartbeatPath)>,
     sleeve: Option<(u8, Forwarder)>,
     liveness: LivenessCheck,
     /// Reason why the fast path is not available.
@@ -96,13 +97,14 @@ pub(crate) struct Switch {
     established: bool,
     /// Time of the last heartbeat on any path.
     last_heartbeat: Now,
-    /// MTU of the path as measured by sleeve, in bytes of IP packet; see [`Switch::path_mtu`].
+    /// MTU of the path as measured by sleeve, in bytes of IP packet; see
+    /// [`OverlaySwitch::path_mtu`].
     path_mtu: Option<u16>,
 }
 
-impl Switch {
-    /// Creates the switch of a new connection. The common overlays are numbered in this host's order of
-    /// preference, the fast path first (wire.md 7.2).
+impl OverlaySwitch {
+    /// Creates the switch of a new connection. The common overlays are numbered in this host's
+    /// order of preference, the fast path first (wire.md 7.2).
     ///
     /// # Errors
     ///
@@ -111,13 +113,14 @@ impl Switch {
         let is_common = |name: &str| {
             config.ours.contains(&name) && config.theirs.iter().any(|theirs| theirs == name)
         };
-        // An overlay that both peers offer keeps its index even if it cannot be used on this connection.
+        // An overlay that both peers offer keeps its index even if it cannot be used on this
+        // connection.
         let fastdp_index = is_common(FASTDP).then_some(0);
         let sleeve_index = is_common(SLEEVE).then_some(u8::from(fastdp_index.is_some()));
 
         let mut fastdp_unavailable = None;
         let fastdp = match (fastdp_index, config.fastdp) {
-            (Some(at), Ok(remote)) => Some((at, Path::new(now, config.conn_uid, remote))),
+            (Some(at), Ok(remote)) => Some((at, HeartbeatPath::new(now, config.conn_uid, remote))),
             (_, Err(why)) => {
                 fastdp_unavailable = Some(why);
                 None
@@ -161,7 +164,7 @@ impl Switch {
 
     /// Fast path, if available.
     #[must_use]
-    pub(crate) fn fastdp(&self) -> Option<&Path> {
+    pub(crate) fn fastdp(&self) -> Option<&HeartbeatPath> {
         self.fastdp.as_ref().map(|(_, path)| path)
     }
 
@@ -171,14 +174,15 @@ impl Switch {
         self.sleeve.as_ref().map(|(_, forwarder)| forwarder)
     }
 
-    /// Overlay in use, or `None` before the first path has worked. Also `None` after the fast path was disabled, until
-    /// sleeve works.
+    /// Overlay in use, or `None` before the first path has worked. Also `None` after the fast path
+    /// was disabled, until sleeve works.
     #[must_use]
     pub(crate) fn overlay(&self) -> Option<Overlay> {
         self.overlay
     }
 
-    /// Reason why the overlay in use is not known to deliver frames, although there is no better one.
+    /// Reason why the overlay in use is not known to deliver frames, although there is no better
+    /// one.
     #[must_use]
     pub(crate) fn failure(&self) -> Option<&'static str> {
         match self.overlay? {
@@ -227,8 +231,8 @@ impl Switch {
         }
     }
 
-    /// MTU of the path in bytes of IP packet, if sleeve had to measure it because the fast path did not work.
-    /// Heartbeats and frames on the fast path must not be longer.
+    /// MTU of the path in bytes of IP packet, if sleeve had to measure it because the fast path did
+    /// not work. Heartbeats and frames on the fast path must not be longer.
     #[must_use]
     pub(crate) fn path_mtu(&self) -> Option<u16> {
         self.path_mtu
@@ -236,11 +240,11 @@ impl Switch {
 
     /// Returns the action that announces this host's key, if there is a fast path.
     #[must_use]
-    pub(crate) fn send_key(&self, key: &KeyParameters) -> Vec<Action> {
+    pub(crate) fn send_key(&self, key: &KeyParameters) -> Vec<SwitchAction> {
         let (tag, data) = key_message::encode(key);
         self.fastdp
             .iter()
-            .map(|&(index, _)| Action::Control {
+            .map(|&(index, _)| SwitchAction::Control {
                 index,
                 tag,
                 data: data.clone(),
@@ -249,9 +253,9 @@ impl Switch {
     }
 
     /// Starts the heartbeats of an encrypted fast path, after the remote's keys were installed.
-    pub(crate) fn on_keys(&mut self) -> Vec<Action> {
+    pub(crate) fn on_keys(&mut self) -> Vec<SwitchAction> {
         if std::mem::take(&mut self.awaits_keys) {
-            vec![Action::FastdpHeartbeat]
+            vec![SwitchAction::FastdpHeartbeat]
         } else {
             Vec::new()
         }
@@ -259,26 +263,26 @@ impl Switch {
 
     /// Returns a heartbeat ahead of its time, if the fast path may send one.
     #[must_use]
-    pub(crate) fn fastdp_heartbeat(&self) -> Vec<Action> {
+    pub(crate) fn fastdp_heartbeat(&self) -> Vec<SwitchAction> {
         if self.awaits_keys {
             Vec::new()
         } else {
-            vec![Action::FastdpHeartbeat]
+            vec![SwitchAction::FastdpHeartbeat]
         }
     }
 
     /// Gives up the fast path of this connection.
-    pub(crate) fn disable_fastdp(&mut self, now: Now, why: Fallback) -> Vec<Action> {
+    pub(crate) fn disable_fastdp(&mut self, now: Now, why: Fallback) -> Vec<SwitchAction> {
         self.fastdp = None;
         self.fastdp_unavailable = Some(why);
         self.overlay = None;
-        self.apply(now, vec![heartbeat::Action::Changed], Vec::new())
+        self.apply(now, vec![heartbeat::HeartbeatAction::Changed], Vec::new())
     }
 
-    /// Time at which [`Switch::tick`] is due.
+    /// Time at which [`OverlaySwitch::tick`] is due.
     #[must_use]
     pub(crate) fn next_deadline(&self) -> Now {
-        let fastdp = self.fastdp().map(Path::next_deadline);
+        let fastdp = self.fastdp().map(HeartbeatPath::next_deadline);
         let sleeve = self.sleeve().map(Forwarder::next_deadline);
         let dead = self.last_heartbeat + CONNECTION_TIMEOUT;
         fastdp
@@ -290,11 +294,11 @@ impl Switch {
     }
 
     /// Handles the timers that have expired by `now`.
-    pub(crate) fn tick(&mut self, now: Now) -> Vec<Action> {
+    pub(crate) fn tick(&mut self, now: Now) -> Vec<SwitchAction> {
         if self.last_heartbeat + CONNECTION_TIMEOUT <= now {
             // Returned only once: the caller closes the connection.
             self.last_heartbeat = now;
-            return vec![Action::Close];
+            return vec![SwitchAction::Close];
         }
 
         let fastdp = self
@@ -311,7 +315,7 @@ impl Switch {
         let is_tested = self.overlay == Some(Overlay::Sleeve)
             && self.sleeve().is_some_and(Forwarder::established);
         if self.liveness.tick(now, is_tested) {
-            sleeve.push(forwarder::Action::Send(SpecialFrame::MtuTest {
+            sleeve.push(forwarder::ForwarderAction::Send(SpecialFrame::MtuTest {
                 mtu: self.liveness.mtu,
             }));
         }
@@ -320,7 +324,11 @@ impl Switch {
     }
 
     /// Handles a heartbeat received on the fast path.
-    pub(crate) fn on_heartbeat(&mut self, now: Now, received: ReceivedHeartbeat) -> Vec<Action> {
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        now: Now,
+        received: ReceivedHeartbeat,
+    ) -> Vec<SwitchAction> {
         let Some((_, path)) = &mut self.fastdp else {
             return Vec::new();
         };
@@ -342,7 +350,7 @@ impl Switch {
     }
 
     /// Handles an event of sleeve.
-    pub(crate) fn on_sleeve(&mut self, now: Now, event: PathEvent) -> Vec<Action> {
+    pub(crate) fn on_sleeve(&mut self, now: Now, event: PathEvent) -> Vec<SwitchAction> {
         let Some((_, forwarder)) = &mut self.sleeve else {
             return Vec::new();
         };
@@ -353,9 +361,15 @@ impl Switch {
         self.apply(now, Vec::new(), sleeve)
     }
 
-    /// Handles a control message received over TCP. Unknown and malformed messages are ignored (wire.md
-    /// 12.2).
-    pub(crate) fn on_control(&mut self, now: Now, index: u8, tag: u8, data: &[u8]) -> Vec<Action> {
+    /// Handles a control message received over TCP. Unknown and malformed messages are ignored
+    /// (wire.md 12.2).
+    pub(crate) fn on_control(
+        &mut self,
+        now: Now,
+        index: u8,
+        tag: u8,
+        data: &[u8],
+    ) -> Vec<SwitchAction> {
         if let Some((_, path)) = self.fastdp.as_mut().filter(|(at, _)| *at == index) {
             return match tag {
                 CONTROL_ACK => {
@@ -363,7 +377,7 @@ impl Switch {
                     self.apply(now, actions, Vec::new())
                 }
                 _ if self.encrypted => key_message::decode(tag, data)
-                    .map(Action::UseKey)
+                    .map(SwitchAction::UseKey)
                     .into_iter()
                     .collect(),
                 _ => Vec::new(),
@@ -385,9 +399,9 @@ impl Switch {
     fn apply(
         &mut self,
         now: Now,
-        fastdp: Vec<heartbeat::Action>,
-        sleeve: Vec<forwarder::Action>,
-    ) -> Vec<Action> {
+        fastdp: Vec<heartbeat::HeartbeatAction>,
+        sleeve: Vec<forwarder::ForwarderAction>,
+    ) -> Vec<SwitchAction> {
         let mut actions = Vec::new();
         let mut changed = false;
         let mut established = false;
@@ -396,32 +410,38 @@ impl Switch {
 
         for action in fastdp {
             match action {
-                heartbeat::Action::SendHeartbeat if self.awaits_keys => {}
-                heartbeat::Action::SendHeartbeat => actions.push(Action::FastdpHeartbeat),
-                heartbeat::Action::SendAck => actions.push(Action::Control {
+                heartbeat::HeartbeatAction::SendHeartbeat if self.awaits_keys => {}
+                heartbeat::HeartbeatAction::SendHeartbeat => {
+                    actions.push(SwitchAction::FastdpHeartbeat)
+                }
+                heartbeat::HeartbeatAction::SendAck => actions.push(SwitchAction::Control {
                     index: fastdp_index,
                     tag: CONTROL_ACK,
                     data: Vec::new(),
                 }),
-                heartbeat::Action::Established => established = true,
-                heartbeat::Action::Changed => changed = true,
-                heartbeat::Action::Moved => actions.push(Action::FastdpMoved),
+                heartbeat::HeartbeatAction::Established => established = true,
+                heartbeat::HeartbeatAction::Changed => changed = true,
+                heartbeat::HeartbeatAction::Moved => actions.push(SwitchAction::FastdpMoved),
             }
         }
 
         for action in sleeve {
             match action {
-                forwarder::Action::Send(special) => actions.push(Action::Sleeve(special)),
-                forwarder::Action::Control { tag, data } => actions.push(Action::Control {
-                    index: sleeve_index,
-                    tag,
-                    data,
-                }),
-                forwarder::Action::Established => established = true,
-                forwarder::Action::Changed => changed = true,
+                forwarder::ForwarderAction::Send(special) => {
+                    actions.push(SwitchAction::Sleeve(special))
+                }
+                forwarder::ForwarderAction::Control { tag, data } => {
+                    actions.push(SwitchAction::Control {
+                        index: sleeve_index,
+                        tag,
+                        data,
+                    })
+                }
+                forwarder::ForwarderAction::Established => established = true,
+                forwarder::ForwarderAction::Changed => changed = true,
                 // The new address must be known before the next packet is sent.
-                forwarder::Action::Moved | forwarder::Action::Limits => {
-                    actions.insert(0, Action::SleeveChanged);
+                forwarder::ForwarderAction::Moved | forwarder::ForwarderAction::Limits => {
+                    actions.insert(0, SwitchAction::SleeveChanged);
                     changed = true;
                 }
             }
@@ -429,10 +449,10 @@ impl Switch {
 
         if established && !self.established {
             self.established = true;
-            actions.push(Action::Established);
+            actions.push(SwitchAction::Established);
         }
         if changed || established {
-            actions.push(Action::Changed);
+            actions.push(SwitchAction::Changed);
         }
 
         self.select_overlay(now, &mut actions);
@@ -440,10 +460,11 @@ impl Switch {
         actions
     }
 
-    /// Adopts the path MTU measured by sleeve: any value while the fast path does not work, and only a larger
-    /// value while it does, because a measurement may be too low when the remote is busy.
-    fn adopt_path_mtu(&mut self, actions: &mut Vec<Action>) {
-        let works = self.fastdp().is_none_or(Path::usable);
+    /// Adopts the path MTU measured by sleeve: any value while the fast path does not work, and
+    /// only a larger value while it does, because a measurement may be too low when the remote is
+    /// busy.
+    fn adopt_path_mtu(&mut self, actions: &mut Vec<SwitchAction>) {
+        let works = self.fastdp().is_none_or(HeartbeatPath::usable);
         let found = self.sleeve().and_then(Forwarder::path_mtu);
         let adopt = found.is_some()
             && if works {
@@ -454,17 +475,17 @@ impl Switch {
 
         if adopt {
             self.path_mtu = found;
-            if !actions.contains(&Action::Changed) {
-                actions.push(Action::Changed);
+            if !actions.contains(&SwitchAction::Changed) {
+                actions.push(SwitchAction::Changed);
             }
         }
     }
 
-    /// Selects the preferred path that works (wire.md 12.9). While no path works, the last one stays
-    /// selected: it may be the first to recover.
-    fn select_overlay(&mut self, now: Now, actions: &mut Vec<Action>) {
+    /// Selects the preferred path that works (wire.md 12.9). While no path works, the last one
+    /// stays selected: it may be the first to recover.
+    fn select_overlay(&mut self, now: Now, actions: &mut Vec<SwitchAction>) {
         let before = self.overlay;
-        if self.fastdp().is_some_and(Path::usable) {
+        if self.fastdp().is_some_and(HeartbeatPath::usable) {
             self.overlay = Some(Overlay::Fastdp);
         } else if self.sleeve().is_some_and(Forwarder::usable) {
             self.overlay = Some(Overlay::Sleeve);
@@ -477,8 +498,8 @@ impl Switch {
             sleeve.set_standby(now, self.overlay == Some(Overlay::Fastdp));
         }
 
-        if self.overlay != before && !actions.contains(&Action::Changed) {
-            actions.push(Action::Changed);
+        if self.overlay != before && !actions.contains(&SwitchAction::Changed) {
+            actions.push(SwitchAction::Changed);
         }
     }
 }

@@ -16,11 +16,11 @@ fn from() -> SocketAddr {
     SocketAddr::new(PEER, 6783)
 }
 
-fn both() -> Switch {
-    with_headers(Headers::default())
+fn both() -> OverlaySwitch {
+    with_headers(SleeveHeaders::default())
 }
 
-fn with_headers(headers: Headers) -> Switch {
+fn with_headers(headers: SleeveHeaders) -> OverlaySwitch {
     let theirs = ["fastdp".to_owned(), "sleeve".to_owned()];
     let new = SwitchConfig {
         conn_uid: UID,
@@ -30,7 +30,7 @@ fn with_headers(headers: Headers) -> Switch {
         sleeve: Some(from()),
         headers,
     };
-    Switch::new(at(0), new).unwrap()
+    OverlaySwitch::new(at(0), new).unwrap()
 }
 
 fn beat() -> ReceivedHeartbeat {
@@ -50,12 +50,13 @@ fn sleeve_beat() -> PathEvent {
 }
 
 /// Returns a switch on which both paths work and the fast path is in use.
-fn running() -> Switch {
+fn running() -> OverlaySwitch {
     let mut switch = both();
     switch.on_sleeve(at(1), sleeve_beat());
     switch.on_heartbeat(at(1), beat());
 
-    // Acknowledgements of heartbeats: index 1 and tag 1 for sleeve, index 0 and tag 0 for the fast path.
+    // Acknowledgements of heartbeats: index 1 and tag 1 for sleeve, index 0 and tag 0 for the fast
+    // path.
     switch.on_control(at(2), 1, 1, &[]);
     assert_eq!(
         switch.overlay(),
@@ -64,14 +65,16 @@ fn running() -> Switch {
     );
 
     let actions = switch.on_control(at(3), 0, 0, &[]);
-    assert!(actions.contains(&Action::Changed) && !actions.contains(&Action::Established));
+    assert!(
+        actions.contains(&SwitchAction::Changed) && !actions.contains(&SwitchAction::Established)
+    );
     assert_eq!(switch.overlay(), Some(Overlay::Fastdp));
     switch.on_heartbeat(at(100), beat());
     switch
 }
 
 /// Runs all timers until `end`, and returns the resulting actions.
-fn run(switch: &mut Switch, end: Now) -> Vec<Action> {
+fn run(switch: &mut OverlaySwitch, end: Now) -> Vec<SwitchAction> {
     let mut all = Vec::new();
     while switch.next_deadline() <= end {
         let now = switch.next_deadline();
@@ -85,9 +88,9 @@ fn the_first_acknowledgement_establishes_the_connection() {
     let mut switch = both();
     assert_eq!(switch.overlay(), None);
     let actions = switch.on_control(at(5), 0, 0, &[]);
-    assert!(actions.contains(&Action::Established));
+    assert!(actions.contains(&SwitchAction::Established));
     let again = switch.on_control(at(6), 1, 1, &[]);
-    assert!(!again.contains(&Action::Established));
+    assert!(!again.contains(&SwitchAction::Established));
     assert_eq!(switch.reason(), None);
 }
 
@@ -102,7 +105,7 @@ fn frames_leave_a_silent_fast_path_after_one_minute() {
 }
 
 /// Lets sleeve measure a path MTU: the kernel reports it, and a test packet of that size arrives.
-fn measure_mtu(switch: &mut Switch, now: Now, path_mtu: u16) -> Vec<Action> {
+fn measure_mtu(switch: &mut OverlaySwitch, now: Now, path_mtu: u16) -> Vec<SwitchAction> {
     switch.on_sleeve(now, PathEvent::TooBig { path_mtu });
     switch.on_control(now, 1, 3, &(path_mtu - 62).to_be_bytes())
 }
@@ -126,15 +129,15 @@ fn the_path_mtu_measured_by_sleeve_is_used_when_the_fast_path_fails() {
     );
 
     let actions = measure_mtu(&mut switch, at(62_200), 1500);
-    assert!(actions.contains(&Action::Changed));
+    assert!(actions.contains(&SwitchAction::Changed));
     assert_eq!(switch.path_mtu(), Some(1500), "a larger size is adopted");
 }
 
 #[test]
 fn a_connection_without_heartbeats_on_any_path_is_closed() {
     let mut switch = running();
-    assert!(!run(&mut switch, at(60_000)).contains(&Action::Close));
-    assert!(run(&mut switch, at(60_200)).contains(&Action::Close));
+    assert!(!run(&mut switch, at(60_000)).contains(&SwitchAction::Close));
+    assert!(run(&mut switch, at(60_200)).contains(&SwitchAction::Close));
 }
 
 #[test]
@@ -146,13 +149,13 @@ fn control_messages_use_the_index_in_the_common_overlays() {
         theirs,
         fastdp,
         sleeve: Some(from()),
-        headers: Headers {
+        headers: SleeveHeaders {
             ipv6: false,
             sealed: true,
         },
     };
 
-    let mut switch = Switch::new(at(0), new(Ok(PEER), &theirs)).unwrap();
+    let mut switch = OverlaySwitch::new(at(0), new(Ok(PEER), &theirs)).unwrap();
     assert_eq!(switch.reason(), Some(Fallback::NotOffered));
     switch.on_control(at(1), 0, 1, &[]);
     assert_eq!(
@@ -162,7 +165,7 @@ fn control_messages_use_the_index_in_the_common_overlays() {
     );
 
     let theirs = ["fastdp".to_owned(), "sleeve".to_owned()];
-    let mut switch = Switch::new(at(0), new(Err(Fallback::LinkLocal), &theirs)).unwrap();
+    let mut switch = OverlaySwitch::new(at(0), new(Err(Fallback::LinkLocal), &theirs)).unwrap();
     switch.on_control(at(1), 0, 0, &[]);
     assert_eq!(switch.overlay(), None, "the fast path keeps its index");
     switch.on_control(at(1), 1, 1, &[]);
@@ -175,7 +178,7 @@ fn control_messages_use_the_index_in_the_common_overlays() {
         ours: &[SLEEVE],
         ..new(Err(Fallback::Disabled), &theirs)
     };
-    let mut switch = Switch::new(at(0), without).unwrap();
+    let mut switch = OverlaySwitch::new(at(0), without).unwrap();
     switch.on_control(at(1), 0, 1, &[]);
     assert_eq!(
         switch.overlay(),
@@ -184,7 +187,7 @@ fn control_messages_use_the_index_in_the_common_overlays() {
     );
 
     let nothing = ["awsvpc".to_owned()];
-    assert!(Switch::new(at(0), new(Ok(PEER), &nothing)).is_err());
+    assert!(OverlaySwitch::new(at(0), new(Ok(PEER), &nothing)).is_err());
 }
 
 #[test]
@@ -204,13 +207,17 @@ fn invalid_control_messages_are_ignored() {
 
 #[test]
 fn an_encrypted_fast_path_waits_for_keys_and_never_moves() {
-    let mut switch = with_headers(Headers {
+    let mut switch = with_headers(SleeveHeaders {
         ipv6: false,
         sealed: true,
     });
-    assert!(!switch.tick(at(0)).contains(&Action::FastdpHeartbeat));
-    assert_eq!(switch.on_keys(), [Action::FastdpHeartbeat]);
-    assert!(switch.tick(at(1000)).contains(&Action::FastdpHeartbeat));
+    assert!(!switch.tick(at(0)).contains(&SwitchAction::FastdpHeartbeat));
+    assert_eq!(switch.on_keys(), [SwitchAction::FastdpHeartbeat]);
+    assert!(
+        switch
+            .tick(at(1000))
+            .contains(&SwitchAction::FastdpHeartbeat)
+    );
 
     let from = [192, 0, 2, 9].into();
     assert_eq!(

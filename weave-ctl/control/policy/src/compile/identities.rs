@@ -6,48 +6,51 @@ use weave_common::policy::AddressIdentity;
 
 use super::numbering::Numbering;
 use crate::Direction;
-use crate::block::Block;
-use crate::document::Peer;
+use crate::block::AddressBlock;
+use crate::document::RulePeer;
 use crate::rules::{PlacedRule, RuleSet};
-use crate::selector::Match;
-use crate::workload::{Inherited, Labels, Workload};
-use crate::world::{Exemption, Remote, World};
+use crate::selector::SelectorMatch;
+use crate::workload::{InheritedFromImage, Labels, Workload};
+use crate::world::{EgressExemption, RemoteEnd, World};
 
 /// Properties that all addresses of an identity share.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) struct IdentityProperties {
     /// Smallest block of the rules that contains the addresses.
-    block: Block,
-    /// The same for [`Remote::aliases`].
-    aliases: Vec<Block>,
+    block: AddressBlock,
+    /// The same for [`RemoteEnd::aliases`].
+    aliases: Vec<AddressBlock>,
     /// Container without its name, and without labels that no rule asks for.
     workload: Option<Workload>,
     node: Option<Labels>,
     is_host: bool,
-    exemption: Option<Exemption>,
+    exemption: Option<EgressExemption>,
 }
 
 /// Everything by which the rules of this host tell addresses apart.
 #[derive(Default)]
-pub(super) struct Criteria {
-    blocks: BTreeSet<Block>,
+pub(super) struct IdentityCriteria {
+    blocks: BTreeSet<AddressBlock>,
     /// Prefix lengths of `blocks`.
     lengths: BTreeSet<u8>,
     /// Keys of labels.
     keys: BTreeSet<String>,
 }
 
-impl Criteria {
-    /// Adds the criteria of a rule set. Returns false, without a change, if there would be more than `limit` blocks.
+impl IdentityCriteria {
+    /// Adds the criteria of a rule set. Returns false, without a change, if there would be more
+    /// than `limit` blocks.
     pub(super) fn add(&mut self, set: &RuleSet<'_>, limit: usize) -> bool {
-        let mut blocks = BTreeSet::from([Block::IPV4, Block::IPV6]);
+        let mut blocks = BTreeSet::from([AddressBlock::IPV4, AddressBlock::IPV6]);
         let mut keys = Vec::new();
         for peer in set.rules.iter().flat_map(|placed| &placed.rule.peers) {
             match peer {
-                Peer::Addresses { block, except } => blocks.extend(except.iter().chain([block])),
-                Peer::Pods(pods) => keys.extend(&pods.labels.0),
-                Peer::Nodes(labels) => keys.extend(&labels.0),
-                Peer::Domain(_) | Peer::Unsupported => {}
+                RulePeer::Addresses { block, except } => {
+                    blocks.extend(except.iter().chain([block]))
+                }
+                RulePeer::Pods(pods) => keys.extend(&pods.labels.0),
+                RulePeer::Nodes(labels) => keys.extend(&labels.0),
+                RulePeer::Domain(_) | RulePeer::Unsupported => {}
             }
         }
 
@@ -63,7 +66,7 @@ impl Criteria {
     }
 
     /// Returns whether the maps have an entry for this block even if nobody has its address.
-    pub(super) fn names(&self, block: Block) -> bool {
+    pub(super) fn names(&self, block: AddressBlock) -> bool {
         self.blocks.contains(&block)
     }
 
@@ -77,16 +80,16 @@ impl Criteria {
     }
 
     /// Returns the smallest block of the rules that contains these addresses.
-    fn enclosing_block(&self, addresses: Block) -> Block {
+    fn enclosing_block(&self, addresses: AddressBlock) -> AddressBlock {
         self.lengths
             .range(..=addresses.len)
             .rev()
             .map(|len| addresses.widen(*len))
             .find(|block| self.blocks.contains(block))
-            .unwrap_or(Block::IPV6)
+            .unwrap_or(AddressBlock::IPV6)
     }
 
-    pub(super) fn properties(&self, remote: &Remote<'_>) -> IdentityProperties {
+    pub(super) fn properties(&self, remote: &RemoteEnd<'_>) -> IdentityProperties {
         IdentityProperties {
             block: self.enclosing_block(remote.addresses),
             aliases: remote
@@ -100,7 +103,7 @@ impl Criteria {
                 namespace: workload.namespace.clone(),
                 labels: self.relevant_labels(&workload.labels),
                 ports: workload.ports.clone(),
-                inherited: Inherited {
+                inherited: InheritedFromImage {
                     labels: self.relevant_labels(&workload.inherited.labels),
                     namespaces: workload.inherited.namespaces.clone(),
                     keeps_project: workload.inherited.keeps_project,
@@ -116,24 +119,24 @@ impl Criteria {
 
 pub(super) struct Identities<'a> {
     world: &'a World,
-    pub(super) addresses: BTreeMap<Block, AddressIdentity>,
+    pub(super) addresses: BTreeMap<AddressBlock, AddressIdentity>,
     /// One member of each identity.
-    pub(super) representatives: BTreeMap<u32, Remote<'a>>,
+    pub(super) representatives: BTreeMap<u32, RemoteEnd<'a>>,
     /// Identities of containers, nodes and this host.
     pub(super) known: BTreeSet<u32>,
     /// Cache of the identities that each peer of a rule matches.
-    matched: HashMap<&'a Peer, BTreeSet<u32>>,
+    matched: HashMap<&'a RulePeer, BTreeSet<u32>>,
 }
 
 impl<'a> Identities<'a> {
     pub(super) fn new(
         world: &'a World,
-        criteria: &Criteria,
+        criteria: &IdentityCriteria,
         numbering: &mut Numbering<IdentityProperties>,
     ) -> Self {
         let mut addresses = BTreeMap::new();
         let mut representatives = BTreeMap::new();
-        let mut add = |remote: Remote<'a>, owner| {
+        let mut add = |remote: RemoteEnd<'a>, owner| {
             let identity = numbering.number(criteria.properties(&remote));
             addresses.insert(remote.addresses, AddressIdentity { identity, owner });
             representatives.entry(identity).or_insert(remote);
@@ -161,8 +164,8 @@ impl<'a> Identities<'a> {
         }
     }
 
-    /// Returns the identities that a rule set may treat differently from unknown addresses, each with the positions of
-    /// the rules whose peers may match it.
+    /// Returns the identities that a rule set may treat differently from unknown addresses, each
+    /// with the positions of the rules whose peers may match it.
     pub(super) fn named_by(&mut self, set: &RuleSet<'a>) -> BTreeMap<u32, BTreeSet<usize>> {
         let mut named: BTreeMap<u32, BTreeSet<usize>> = BTreeMap::new();
         if set.direction == Direction::Egress {
@@ -185,13 +188,13 @@ impl<'a> Identities<'a> {
         named
     }
 
-    fn matched_by(&mut self, peer: &'a Peer) -> &BTreeSet<u32> {
+    fn matched_by(&mut self, peer: &'a RulePeer) -> &BTreeSet<u32> {
         self.matched.entry(peer).or_insert_with(|| {
             let matches = |identity: &u32| {
-                self.world.matches(peer, &self.representatives[identity]) != Match::No
+                self.world.matches(peer, &self.representatives[identity]) != SelectorMatch::No
             };
             match peer {
-                Peer::Addresses { block, .. } => {
+                RulePeer::Addresses { block, .. } => {
                     let inside = self.addresses.range(*block..=block.last());
                     let bridges = self
                         .world

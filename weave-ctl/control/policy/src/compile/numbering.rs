@@ -26,8 +26,8 @@ impl<K> Default for Numbering<K> {
 impl<K: Hash + Eq> Numbering<K> {
     pub(super) fn begin_round(&mut self) {
         self.previous = std::mem::take(&mut self.current);
-        // Restarts the numbering before it can overflow. This only costs time, because new numbers are written into the
-        // unused bank of the maps and never mix with the old ones.
+        // Restarts the numbering before it can overflow. This only costs time, because new numbers
+        // are written into the unused bank of the maps and never mix with the old ones.
         if self.last > u32::MAX / 2 {
             *self = Self::default();
         }

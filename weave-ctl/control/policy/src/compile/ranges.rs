@@ -1,17 +1,18 @@
-//! Port ranges in the policy compiler: works out which decision applies to each range of ports, and splits the ranges
-//! into bit prefixes for the longest-prefix-match BPF map. Ports are values of [`Port::index`].
+//! Port ranges in the policy compiler: works out which decision applies to each range of ports, and
+//! splits the ranges into bit prefixes for the longest-prefix-match BPF map. Ports are values of
+//! [`Port::index`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use crate::rules::{ALL_PORTS, Decision, RuleSet};
 use crate::workload::Port;
-use crate::world::Remote;
+use crate::world::RemoteEnd;
 
 /// Decisions by the first port to which they apply. Each applies up to the next one.
-pub(super) struct Decisions(BTreeMap<u32, Decision>);
+pub(super) struct PortDecisions(BTreeMap<u32, Decision>);
 
-impl Decisions {
+impl PortDecisions {
     pub(super) fn uniform(decision: Decision) -> Self {
         Self([(ALL_PORTS.start, decision)].into())
     }
@@ -19,7 +20,7 @@ impl Decisions {
     /// Evaluates the rules at the positions `matching`, whose peers include `remote`.
     pub(super) fn new(
         set: &RuleSet<'_>,
-        remote: &Remote<'_>,
+        remote: &RemoteEnd<'_>,
         matching: impl Iterator<Item = usize>,
     ) -> Self {
         let ranges = matching.flat_map(|position| {
@@ -85,8 +86,8 @@ impl Decisions {
     }
 }
 
-/// Returns the fewest prefixes that cover a range: first port, and length in bits (up to 8 of the protocol, then 16 of
-/// the port number).
+/// Returns the fewest prefixes that cover a range: first port, and length in bits (up to 8 of the
+/// protocol, then 16 of the port number).
 pub(super) fn prefixes(mut range: Range<u32>) -> impl Iterator<Item = (Port, u8)> {
     std::iter::from_fn(move || {
         let first = range.start;

@@ -7,7 +7,8 @@ use crate::Direction;
 use crate::workload::Port;
 use crate::world::World;
 
-/// Bridge of the `eth0` that Docker adds for the way out. Its containers can't reach each other over it.
+/// Bridge of the `eth0` that Docker adds for the way out. Its containers can't reach each other
+/// over it.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Returns the addresses that the container with this address has on secondary ports.

@@ -1,11 +1,13 @@
 //! Finds the rule that comes closest to allowing a denied connection, and says what differs.
 
 use crate::Direction;
-use crate::document::{Action, NAME_LABEL, Peer, Pods, Ports, join, range_text};
+use crate::document::{
+    NAME_LABEL, PodSelector, PolicyAction, RulePeer, RulePorts, join, range_text,
+};
 use crate::rules::{PlacedRule, RuleSet};
-use crate::selector::Match;
+use crate::selector::SelectorMatch;
 use crate::workload::{Port, Workload, protocol_name};
-use crate::world::{Remote, World};
+use crate::world::{RemoteEnd, World};
 
 /// Maximum number of ports that are suggested.
 const MAX_PORTS: usize = 4;
@@ -17,7 +19,7 @@ const OPENS_MORE: &str = "; such a change can open more than this connection";
 pub(super) fn closest(
     set: &RuleSet<'_>,
     denying: &PlacedRule<'_>,
-    remote: &Remote<'_>,
+    remote: &RemoteEnd<'_>,
     port: Port,
 ) -> Option<String> {
     let world = set.world;
@@ -26,7 +28,7 @@ pub(super) fn closest(
     let rules = world
         .policies()
         .flat_map(|document| PlacedRule::all(document, set.direction))
-        .filter(|placed| placed.rule.action == Action::Accept);
+        .filter(|placed| placed.rule.action == PolicyAction::Accept);
     let misses = rules.filter_map(|placed| {
         let mut differences = pod_differences(
             world,
@@ -40,7 +42,7 @@ pub(super) fn closest(
             .rule
             .peers
             .iter()
-            .filter(|peer| !matches!(peer, Peer::Unsupported))
+            .filter(|peer| !matches!(peer, RulePeer::Unsupported))
             .map(|wanted| peer_differences(world, wanted, remote, set.direction));
         if !placed.rule.peers.is_empty() {
             differences.extend(peers.min_by_key(Vec::len)?);
@@ -56,7 +58,8 @@ pub(super) fn closest(
             differences.push(format!("`{}` did not come first", denying.document.id.name));
         }
 
-        // Another port is another connection. All other differences are changes of labels, addresses or documents.
+        // Another port is another connection. All other differences are changes of labels,
+        // addresses or documents.
         let opens_more = differences.len() > harmless;
         // A rule that matches in every respect was skipped by a `Pass` rule, and is not suggested.
         (1..=MAX_DIFFERENCES)
@@ -77,8 +80,8 @@ pub(super) fn closest(
     ))
 }
 
-fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {
-    if world.selects(wanted, workload) == Match::Maybe {
+fn pod_differences(world: &World, wanted: &PodSelector, workload: &Workload) -> Vec<String> {
+    if world.selects(wanted, workload) == SelectorMatch::Maybe {
         return vec![format!(
             "the labels of {workload} did not come from its image"
         )];
@@ -107,8 +110,8 @@ fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<Str
 
 fn peer_differences(
     world: &World,
-    wanted: &Peer,
-    remote: &Remote<'_>,
+    wanted: &RulePeer,
+    remote: &RemoteEnd<'_>,
     direction: Direction,
 ) -> Vec<String> {
     let end = match direction {
@@ -117,9 +120,9 @@ fn peer_differences(
     };
 
     match (wanted, remote.workload) {
-        _ if world.matches(wanted, remote) == Match::Yes => Vec::new(),
-        (Peer::Pods(wanted), Some(workload)) => pod_differences(world, wanted, workload),
-        (Peer::Addresses { block, except }, _) => {
+        _ if world.matches(wanted, remote) == SelectorMatch::Yes => Vec::new(),
+        (RulePeer::Pods(wanted), Some(workload)) => pod_differences(world, wanted, workload),
+        (RulePeer::Addresses { block, except }, _) => {
             match except
                 .iter()
                 .find(|except| except.contains(remote.addresses))
@@ -128,7 +131,7 @@ fn peer_differences(
                 None => vec![format!("the {end} were in {block}")],
             }
         }
-        (Peer::Domain(name), _) => vec![format!("the {end} were {name}")],
+        (RulePeer::Domain(name), _) => vec![format!("the {end} were {name}")],
         _ => vec![format!("the {end} were among {wanted}")],
     }
 }
@@ -136,7 +139,7 @@ fn peer_differences(
 fn port_difference(
     placed: &PlacedRule<'_>,
     subject: &Workload,
-    remote: &Remote<'_>,
+    remote: &RemoteEnd<'_>,
     port: Port,
 ) -> Option<String> {
     let ranges = placed.ports(subject, remote);
@@ -175,7 +178,7 @@ fn port_difference(
         if protocol == port.protocol {
             range_text(&range)
         } else {
-            Ports::Range(protocol, range).to_string()
+            RulePorts::Range(protocol, range).to_string()
         }
     });
     Some(format!("the port were {}", join(texts, " or ")))

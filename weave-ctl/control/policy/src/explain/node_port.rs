@@ -8,10 +8,10 @@ use weave_common::policy::Verdict;
 use super::{Ruling, explain_remote, name_of};
 use crate::Direction;
 use crate::kubernetes::directory::{Node, NodePort};
-use crate::kubernetes::node_ports::{Denials, Obstacle};
+use crate::kubernetes::node_ports::{DenialEvaluator, NodePortObstacle};
 use crate::rules::RuleSet;
 use crate::workload::Port;
-use crate::world::{Frontend, Remote, World};
+use crate::world::{RemoteEnd, ServiceFrontend, World};
 
 const NO_LOCAL_BACKEND: &str = "blocked, because the Service has internalTrafficPolicy: Local, and no ready endpoint on its node";
 
@@ -20,7 +20,7 @@ const NO_BACKEND_THERE: &str = "blocked, because the Service has externalTraffic
 const UNKNOWN_BACKENDS: &str = "blocked, because a Deny rule applies to it, and the pods behind this port of another node are unknown";
 
 /// Way of a connection through kube-proxy or portmap.
-pub(super) struct Translation {
+pub(super) struct ServiceTranslation {
     /// Destinations to which the client's own node translates it.
     pub(super) backends: Option<Vec<(IpAddr, Port)>>,
     /// Verdicts on what another node passes on.
@@ -33,7 +33,7 @@ pub(super) fn follow(
     source: IpAddr,
     destination: IpAddr,
     port: Port,
-) -> Translation {
+) -> ServiceTranslation {
     let node_port = world.directory.node_ports_at(destination, port).next();
     let backends = match (node_port, world.services.get(&(destination, port))) {
         (Some(_), _) if other_node(world, source, destination).is_some() => None,
@@ -60,10 +60,14 @@ pub(super) fn follow(
         ));
     }
 
-    Translation { backends, sides }
+    ServiceTranslation { backends, sides }
 }
 
-fn usable_backends(world: &World, service: &Frontend, source: IpAddr) -> Vec<(IpAddr, Port)> {
+fn usable_backends(
+    world: &World,
+    service: &ServiceFrontend,
+    source: IpAddr,
+) -> Vec<(IpAddr, Port)> {
     let mut all = service.backends.clone();
     if service.is_node_local
         && let Some(home) = node_of(world, source)
@@ -89,15 +93,15 @@ fn at_other_node(world: &World, source: IpAddr, destination: IpAddr, port: Port)
 
     let node_port = world.directory.node_ports_at(destination, port).next();
     match (
-        Denials::new(world).obstacle_at(source, destination, port),
+        DenialEvaluator::new(world).obstacle_at(source, destination, port),
         node_port,
     ) {
-        (Some(Obstacle::Denied(direction, server, port)), _) => {
+        (Some(NodePortObstacle::Denied(direction, server, port)), _) => {
             judge(world, direction, [source, server], port)
                 .into_iter()
                 .collect()
         }
-        (Some(Obstacle::UnknownBackends), _) => {
+        (Some(NodePortObstacle::UnknownBackends), _) => {
             vec![blocked(
                 world,
                 [source, destination],
@@ -187,7 +191,8 @@ fn arrivals(
         .collect()
 }
 
-/// Returns the verdict of the client's egress rules or of the server's ingress rules; `None` if that end is no pod.
+/// Returns the verdict of the client's egress rules or of the server's ingress rules; `None` if
+/// that end is no pod.
 fn judge(
     world: &World,
     direction: Direction,
@@ -200,7 +205,7 @@ fn judge(
     };
     let set = RuleSet::new(world, world.workload(own)?, direction);
     // A masqueraded client has the host's address, but not its rights.
-    let remote = Remote {
+    let remote = RemoteEnd {
         is_host: false,
         ..world.remote(other)
     };

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weave_types::network::{DEFAULT, Entry, Networks, State};
+use weave_types::network::{DEFAULT, NetworkEntry, NetworkStanding, Networks};
 
 use crate::world::World;
 
@@ -18,7 +18,7 @@ pub(super) fn explain(
     if let Some(blocked) = from
         .into_iter()
         .chain(to)
-        .find(|entry| entry.state == State::Blocked)
+        .find(|entry| entry.state == NetworkStanding::Blocked)
     {
         return Some(format!(
             "the network {} is blocked: run 'weave doctor'",
@@ -46,6 +46,6 @@ pub(super) fn explain(
     ))
 }
 
-fn title(entry: &Entry) -> String {
+fn title(entry: &NetworkEntry) -> String {
     format!("{} ({})", entry.network.name, entry.network.subnet)
 }

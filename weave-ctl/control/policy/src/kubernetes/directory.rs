@@ -1,4 +1,5 @@
-//! Services and nodes, for the commands that explain traffic, and for the rules of [`super::node_ports`].
+//! Services and nodes, for the commands that explain traffic, and for the rules of
+//! [`super::node_ports`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +10,7 @@ use crate::workload::Port;
 
 /// Services and nodes of a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Directory {
+pub struct ClusterDirectory {
     pub services: Vec<Service>,
     pub nodes: Vec<Node>,
     #[serde(default)]
@@ -29,7 +30,8 @@ pub struct NodePort {
     pub backends: Vec<SocketAddr>,
     /// Destinations that are not ready, but may get connections at any moment.
     pub unready: Vec<SocketAddr>,
-    /// Whether a node uses only its own backends for clients from elsewhere, and does not masquerade these.
+    /// Whether a node uses only its own backends for clients from elsewhere, and does not
+    /// masquerade these.
     pub is_local: bool,
     /// Namespace of the Service or the pod.
     pub namespace: String,
@@ -48,7 +50,8 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     /// Addresses of its endpoints.
     pub endpoints: Vec<IpAddr>,
-    /// Whether its ClusterIPs lead only to endpoints on the client's node (`internalTrafficPolicy: Local`).
+    /// Whether its ClusterIPs lead only to endpoints on the client's node (`internalTrafficPolicy:
+    /// Local`).
     #[serde(default)]
     pub is_node_local: bool,
     /// Domain name for which a Service of the type `ExternalName` stands.
@@ -76,7 +79,7 @@ pub struct Node {
     pub bridge: Vec<IpAddr>,
 }
 
-impl Directory {
+impl ClusterDirectory {
     /// Finds a Service by namespace and name.
     #[must_use]
     pub fn service(&self, namespace: &str, name: &str) -> Option<&Service> {
@@ -85,8 +88,8 @@ impl Directory {
             .find(|service| service.namespace == namespace && service.name == name)
     }
 
-    /// Finds the Service that a pod in the namespace `near` means: by ClusterIP, by a name that the cluster's DNS has
-    /// for it, or by `NAMESPACE/NAME`.
+    /// Finds the Service that a pod in the namespace `near` means: by ClusterIP, by a name that the
+    /// cluster's DNS has for it, or by `NAMESPACE/NAME`.
     #[must_use]
     pub fn resolve(&self, text: &str, near: &str) -> Option<&Service> {
         if let Ok(address) = text.parse() {

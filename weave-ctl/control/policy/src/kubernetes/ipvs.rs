@@ -1,9 +1,10 @@
 //! Rules in nftables for a node whose kube-proxy uses IPVS (control.md 6.6).
 //!
-//! IPVS translates a packet only after the host has accepted it for one of its own addresses. The BPF programs therefore
-//! let pods send to the addresses of Services and to the NodePorts ([`Exemption::is_translated`]), and judge each packet
-//! when it leaves the host again. The chains here cover what those programs cannot see: packets that never leave, and
-//! packets that arrive from outside with the address of a pod.
+//! IPVS translates a packet only after the host has accepted it for one of its own addresses. The
+//! BPF programs therefore let pods send to the addresses of Services and to the NodePorts
+//! ([`EgressExemption::is_translated`]), and judge each packet when it leaves the host again. The
+//! chains here cover what those programs cannot see: packets that never leave, and packets that
+//! arrive from outside with the address of a pod.
 
 use std::net::IpAddr;
 
@@ -13,11 +14,12 @@ use crate::document::join;
 use crate::netfilter::family;
 use crate::rules::{Decision, RuleSet};
 use crate::workload::Workload;
-use crate::world::{Exemption, World};
+use crate::world::{EgressExemption, World};
 
 /// Priority of a chain that sees packets before IPVS, whose hooks for incoming packets have 98 and 99.
 const BEFORE_IPVS: i32 = 10;
-/// Priority of a chain that sees the packets that IPVS has left to this host, with their new destination.
+/// Priority of a chain that sees the packets that IPVS has left to this host, with their new
+/// destination.
 const AFTER_IPVS: i32 = 200;
 
 /// Returns the chains for an `inet` table; none unless kube-proxy uses IPVS.
@@ -52,10 +54,11 @@ pub(super) fn chains(world: &World, bridge: &str) -> String {
     )
 }
 
-/// Returns rules that go to `chain` for requests whose client has asked for the address of a Service, or for a NodePort.
+/// Returns rules that go to `chain` for requests whose client has asked for the address of a
+/// Service, or for a NodePort.
 ///
-/// A cluster can have thousands of Services, so the rules list the host's other addresses instead. Untracked packets are
-/// those of neighbour discovery.
+/// A cluster can have thousands of Services, so the rules list the host's other addresses instead.
+/// Untracked packets are those of neighbour discovery.
 fn select_exempt(world: &World, chain: &str) -> String {
     let (first, last) = NODE_PORT_RANGE.into_inner();
     let mut rules = format!(
@@ -67,7 +70,7 @@ fn select_exempt(world: &World, chain: &str) -> String {
     );
 
     for address in &world.host {
-        if world.exempt.get(address) != Some(&Exemption::VirtualServer) {
+        if world.exempt.get(address) != Some(&EgressExemption::VirtualServer) {
             let ip = family((*address).into());
             rules += &format!("ct original {ip} daddr {address} return\n");
         }
@@ -76,7 +79,8 @@ fn select_exempt(world: &World, chain: &str) -> String {
     rules + &format!("goto {chain}")
 }
 
-/// Returns rules that drop packets with the source address of a pod, which network policy would take for that pod's.
+/// Returns rules that drop packets with the source address of a pod, which network policy would
+/// take for that pod's.
 fn forged_sources(world: &World) -> String {
     let mut rules = String::new();
     for subnet in &world.subnets {
@@ -87,7 +91,8 @@ fn forged_sources(world: &World) -> String {
     rules
 }
 
-/// Returns rules that let each pod with egress rules reach only those endpoints on this host that its rules allow.
+/// Returns rules that let each pod with egress rules reach only those endpoints on this host that
+/// its rules allow.
 fn host_backends(world: &World) -> String {
     let mut rules = String::new();
     for (ifindex, port) in &world.ports {

@@ -1,8 +1,9 @@
 //! Rules in nftables that keep a pod from hiding behind the address of a node (control.md 6.6).
 //!
-//! A connection that the pod's own node translates keeps its source, so the BPF programs judge it like any other. One that
-//! another node translates has to be masqueraded. Only the pod's node knows its sender then, so that node applies the
-//! `Deny` rules between the pod and all backends of the port.
+//! A connection that the pod's own node translates keeps its source, so the BPF programs judge it
+//! like any other. One that another node translates has to be masqueraded. Only the pod's node
+//! knows its sender then, so that node applies the `Deny` rules between the pod and all backends of
+//! the port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -12,18 +13,19 @@ use std::ops::RangeInclusive;
 use super::directory::NodePort;
 use super::ipvs;
 use crate::Direction;
-use crate::document::{Action, Rule, Tier, join};
+use crate::document::{PolicyAction, Rule, Tier, join};
 use crate::netfilter::family;
 use crate::rules::{Decision, PlacedRule, RuleSet};
-use crate::selector::Match;
+use crate::selector::SelectorMatch;
 use crate::workload::{Port, has_ports};
 use crate::world::World;
 
-/// Default range of NodePorts. Another node may serve any of them before this one has heard of the Service.
+/// Default range of NodePorts. Another node may serve any of them before this one has heard of the
+/// Service.
 pub(crate) const NODE_PORT_RANGE: RangeInclusive<u16> = 30000..=32767;
 
 /// Reason why a pod must not use a port of another node.
-pub(crate) enum Obstacle {
+pub(crate) enum NodePortObstacle {
     /// The backends are unknown, so one may be denied.
     UnknownBackends,
     /// A `Deny` rule of this direction applies to the connection to a backend.
@@ -31,12 +33,12 @@ pub(crate) enum Obstacle {
 }
 
 /// Evaluator of `Deny` rules, which collects the rules of each pod once.
-pub(crate) struct Denials<'a> {
+pub(crate) struct DenialEvaluator<'a> {
     world: &'a World,
     sets: BTreeMap<(IpAddr, Direction), RuleSet<'a>>,
 }
 
-impl<'a> Denials<'a> {
+impl<'a> DenialEvaluator<'a> {
     pub(crate) fn new(world: &'a World) -> Self {
         Self {
             world,
@@ -44,20 +46,21 @@ impl<'a> Denials<'a> {
         }
     }
 
-    /// Returns what keeps `client` from an address and port of another node, as the rules of [`chains`] do.
+    /// Returns what keeps `client` from an address and port of another node, as the rules of
+    /// [`chains`] do.
     pub(crate) fn obstacle_at(
         &mut self,
         client: IpAddr,
         node: IpAddr,
         port: Port,
-    ) -> Option<Obstacle> {
+    ) -> Option<NodePortObstacle> {
         if !self.restricts(client) {
             return None;
         }
 
         let mut known = self.world.directory.node_ports_at(node, port).peekable();
         if known.peek().is_none() && is_in_range(port) {
-            return Some(Obstacle::UnknownBackends);
+            return Some(NodePortObstacle::UnknownBackends);
         }
         known.find_map(|node_port| self.obstacle(client, node_port))
     }
@@ -85,15 +88,15 @@ impl<'a> Denials<'a> {
                     peers.is_empty()
                         || peers
                             .iter()
-                            .any(|peer| world.matches(peer, &remote) != Match::No)
+                            .any(|peer| world.matches(peer, &remote) != SelectorMatch::No)
                 }
             })
     }
 
-    fn obstacle(&mut self, client: IpAddr, node_port: &NodePort) -> Option<Obstacle> {
+    fn obstacle(&mut self, client: IpAddr, node_port: &NodePort) -> Option<NodePortObstacle> {
         // A tenant could switch its backends faster than the two nodes agree on them.
         if node_port.is_manual || (node_port.backends.is_empty() && node_port.unready.is_empty()) {
-            return Some(Obstacle::UnknownBackends);
+            return Some(NodePortObstacle::UnknownBackends);
         }
 
         let all = node_port.backends.iter().chain(&node_port.unready);
@@ -106,7 +109,7 @@ impl<'a> Denials<'a> {
                 ..node_port.port
             };
             if self.is_passed_on(server, port) {
-                return Some(Obstacle::UnknownBackends);
+                return Some(NodePortObstacle::UnknownBackends);
             }
 
             for (direction, ends) in [
@@ -114,7 +117,7 @@ impl<'a> Denials<'a> {
                 (Direction::Ingress, [server, client]),
             ] {
                 if self.denies(direction, ends, port) {
-                    return Some(Obstacle::Denied(direction, server, port));
+                    return Some(NodePortObstacle::Denied(direction, server, port));
                 }
             }
         }
@@ -179,7 +182,7 @@ impl<'a> Denials<'a> {
 
 /// Returns whether a rule is a written `Deny`, as opposed to the isolation by a NetworkPolicy.
 fn is_deny(rule: &Rule) -> bool {
-    rule.action == Action::Deny && rule.tier != Tier::Isolation
+    rule.action == PolicyAction::Deny && rule.tier != Tier::Isolation
 }
 
 fn is_in_range(port: Port) -> bool {
@@ -199,11 +202,12 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     Some(own_node(&pods, bridge) + &other_nodes(world, &pods) + &ipvs::chains(world, bridge))
 }
 
-/// Returns the chain that keeps the source of the connections that this node translates for its pods. Their replies
-/// cross this node's bridge anyway, unless a pod connects to itself.
+/// Returns the chain that keeps the source of the connections that this node translates for its
+/// pods. Their replies cross this node's bridge anyway, unless a pod connects to itself.
 fn own_node(pods: &[IpAddr], bridge: &str) -> String {
-    // The first chain that translates wins; those of kube-proxy and portmap have the priority 100. IPVS doesn't set the
-    // status `dnat`, so its connections are recognised by the mark with which kube-proxy asks for masquerading.
+    // The first chain that translates wins; those of kube-proxy and portmap have the priority 100.
+    // IPVS doesn't set the status `dnat`, so its connections are recognised by the mark with which
+    // kube-proxy asks for masquerading.
     let mut text = format!(
         "chain keep_source {{\ntype nat hook postrouting priority 90; policy accept;\n\
          oifname != \"{bridge}\" return\nct status & dnat == 0 meta mark 0 return\n"
@@ -222,7 +226,7 @@ fn own_node(pods: &[IpAddr], bridge: &str) -> String {
 
 /// Returns the chains that close ports of other nodes to the pods that a `Deny` rule restricts.
 fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
-    let mut denials = Denials::new(world);
+    let mut denials = DenialEvaluator::new(world);
     let mut groups = BTreeMap::<_, Vec<IpAddr>>::new();
     for &pod in pods {
         if denials.restricts(pod) {
@@ -262,8 +266,8 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
     )
 }
 
-/// Returns a chain that passes requests to the chain `requests`. Replies to masqueraded clients go to any port of a node, so
-/// they are not judged.
+/// Returns a chain that passes requests to the chain `requests`. Replies to masqueraded clients go
+/// to any port of a node, so they are not judged.
 fn request_hook(hook: &str) -> String {
     format!(
         "chain {hook} {{

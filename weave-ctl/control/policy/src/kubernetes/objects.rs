@@ -8,14 +8,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use weave_common::policy::TCP;
 
-use super::{BRIDGE_ANNOTATION, Kind};
+use super::{BRIDGE_ANNOTATION, KubeObjectKind};
 use crate::document::{Document, DocumentKind};
-use crate::field::{Field, Invalid};
+use crate::field::{Field, InvalidField};
 use crate::parse::PROTOCOLS;
 use crate::workload::{Labels, Port, Workload};
 
 #[derive(PartialEq, Serialize, Deserialize)]
-pub(super) enum Object {
+pub(super) enum ReducedObject {
     #[serde(serialize_with = "save", deserialize_with = "load")]
     Document(Arc<Document>),
     Pod(Pod),
@@ -30,7 +30,7 @@ pub(super) enum Object {
         bridge: Vec<IpAddr>,
     },
     Service(Service),
-    Slice(Slice),
+    Slice(EndpointSliceInfo),
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -81,7 +81,7 @@ pub(super) struct Service {
 
 /// EndpointSlice.
 #[derive(PartialEq, Serialize, Deserialize)]
-pub(super) struct Slice {
+pub(super) struct EndpointSliceInfo {
     pub(super) service: String,
     /// Target ports by the name of the Service's port.
     pub(super) ports: BTreeMap<String, u16>,
@@ -91,22 +91,22 @@ pub(super) struct Slice {
     pub(super) unready: Vec<IpAddr>,
 }
 
-impl Object {
+impl ReducedObject {
     /// Returns `None` for pods that have ended or use the host's network.
-    pub(super) fn read(kind: Kind, value: &Value) -> Result<Option<Self>, Invalid> {
+    pub(super) fn read(kind: KubeObjectKind, value: &Value) -> Result<Option<Self>, InvalidField> {
         let document = |kind| {
             Document::read_as(kind, &Field::lenient(value))
                 .map(Arc::new)
                 .map(Self::Document)
         };
         Ok(Some(match kind {
-            Kind::NetworkPolicy => document(DocumentKind::NetworkPolicy)?,
-            Kind::ClusterNetworkPolicy => document(DocumentKind::ClusterNetworkPolicy)?,
-            Kind::Namespace => document(DocumentKind::Namespace)?,
-            Kind::Pod => return Ok(pod(value).map(Self::Pod)),
-            Kind::Node => node(value),
-            Kind::Service => Self::Service(service(value)),
-            Kind::EndpointSlice => Self::Slice(slice(value)),
+            KubeObjectKind::NetworkPolicy => document(DocumentKind::NetworkPolicy)?,
+            KubeObjectKind::ClusterNetworkPolicy => document(DocumentKind::ClusterNetworkPolicy)?,
+            KubeObjectKind::Namespace => document(DocumentKind::Namespace)?,
+            KubeObjectKind::Pod => return Ok(pod(value).map(Self::Pod)),
+            KubeObjectKind::Node => node(value),
+            KubeObjectKind::Service => Self::Service(service(value)),
+            KubeObjectKind::EndpointSlice => Self::Slice(slice(value)),
         }))
     }
 }
@@ -118,11 +118,11 @@ pub(super) fn has_domain_names(document: &Document) -> bool {
         .any(|peer| !peer["domainNames"].is_null())
 }
 
-fn node(value: &Value) -> Object {
+fn node(value: &Value) -> ReducedObject {
     let listed = || items(&value["status"]["addresses"]);
     let bridge = text(&value["metadata"]["annotations"][BRIDGE_ANNOTATION]);
     let internal = listed().filter(|item| item["type"] == "InternalIP");
-    Object::Node {
+    ReducedObject::Node {
         addresses: addresses(listed().map(|item| &item["address"])),
         labels: labels(value),
         internal: addresses(internal.map(|item| &item["address"])),
@@ -219,10 +219,10 @@ fn service(value: &Value) -> Service {
     }
 }
 
-fn slice(value: &Value) -> Slice {
+fn slice(value: &Value) -> EndpointSliceInfo {
     let (ready, unready): (Vec<_>, Vec<_>) =
         items(&value["endpoints"]).partition(|item| item["conditions"]["ready"] != false);
-    Slice {
+    EndpointSliceInfo {
         service: text(&value["metadata"]["labels"]["kubernetes.io/service-name"]),
         ports: items(&value["ports"])
             .filter_map(|item| Some((text(&item["name"]), number(&item["port"])?)))

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use weave_membership::roster::Purpose;
+use weave_membership::roster::SignaturePurpose;
 use weave_mesh::records::{Provenance, correction};
 use weave_types::name::PeerName;
 
-use super::{BUCKETS, Content, DAY_MS, Endpoint, Entry, PolicyRecord, Records, bucket_key};
+use super::{
+    BUCKETS, CheckedRecord, DAY_MS, Endpoint, PolicyRecord, PolicyRecords, RecordContent,
+    bucket_key,
+};
 use crate::PolicyError;
 use crate::document::{Document, DocumentId};
 use crate::workload::encoded_size;
 
-/// Maximum size of the containers in one record, in bytes. All records together stay far below a host's share.
+/// Maximum size of the containers in one record, in bytes. All records together stay far below a
+/// host's share.
 const MAX_BUCKET_BYTES: usize = 512 << 10;
 
 /// Returns the record that has the container with this number.
@@ -33,25 +37,27 @@ fn truncate_to_fit(endpoints: &mut Vec<Endpoint>) {
 }
 
 /// Returns the record of a document from a file. Without a `source`, it withdraws the document.
-fn file_content(id: &DocumentId, file: &str, source: Option<serde_json::Value>) -> Content {
-    Content::Document {
+fn file_content(id: &DocumentId, file: &str, source: Option<serde_json::Value>) -> RecordContent {
+    RecordContent::Document {
         id: id.clone(),
         file: Some(file.to_owned()),
         source,
     }
 }
 
-impl Records {
+impl PolicyRecords {
     /// Encodes and signs a record, with a version that wins over all records that compete with it.
     fn new_entry(
         &self,
         now: u64,
         origin: PeerName,
-        content: Content,
-    ) -> Result<Entry, PolicyError> {
+        content: RecordContent,
+    ) -> Result<CheckedRecord, PolicyError> {
         let (name, competing_keys) = match &content {
-            Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
-            Content::Endpoints { .. } => ("the labels of this host's containers".to_owned(), None),
+            RecordContent::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
+            RecordContent::Endpoints { .. } => {
+                ("the labels of this host's containers".to_owned(), None)
+            }
         };
         let version = competing_keys
             .into_iter()
@@ -69,20 +75,22 @@ impl Records {
             content,
         };
         let line = match &self.credentials {
-            Some(credentials) => credentials.key.sign(Purpose::Policy, &record),
+            Some(credentials) => credentials.key.sign(SignaturePurpose::Policy, &record),
             None => serde_json::to_string(&record).unwrap_or_default(),
         };
-        Entry::decode(&line, u64::MAX).map_err(|why| why.at(format!("cannot publish {name}")))
+        CheckedRecord::decode(&line, u64::MAX)
+            .map_err(|why| why.at(format!("cannot publish {name}")))
     }
 
-    /// Publishes records, all or none. They win over all that this host knows, whatever the clocks say.
+    /// Publishes records, all or none. They win over all that this host knows, whatever the clocks
+    /// say.
     pub(super) fn publish(
         &mut self,
         now: u64,
         origin: PeerName,
-        contents: Vec<Content>,
+        contents: Vec<RecordContent>,
     ) -> Result<(), PolicyError> {
-        let entries: Vec<Entry> = contents
+        let entries: Vec<CheckedRecord> = contents
             .into_iter()
             .map(|content| self.new_entry(now, origin, content))
             .collect::<Result<_, _>>()?;
@@ -110,22 +118,24 @@ impl Records {
     /// # Errors
     /// Fails, without any change, if they are too large. So do the other functions that publish.
     pub fn apply(&mut self, now: u64, documents: Vec<Document>) -> Result<(), PolicyError> {
-        let contents = documents
-            .into_iter()
-            .map(|Document { id, source, .. }| Content::Document {
-                id,
-                file: None,
-                source: Some(source),
-            });
+        let contents =
+            documents
+                .into_iter()
+                .map(|Document { id, source, .. }| RecordContent::Document {
+                    id,
+                    file: None,
+                    source: Some(source),
+                });
         self.publish(now, self.own, contents.collect())
     }
 
     /// Withdraws documents, wherever they were published.
     ///
     /// # Errors
-    /// Fails, without any change, if this host may not publish documents or a withdrawal is not a valid record.
+    /// Fails, without any change, if this host may not publish documents or a withdrawal is not a
+    /// valid record.
     pub fn delete(&mut self, now: u64, ids: Vec<DocumentId>) -> Result<(), PolicyError> {
-        let contents = ids.into_iter().map(|id| Content::Document {
+        let contents = ids.into_iter().map(|id| RecordContent::Document {
             id,
             file: None,
             source: None,
@@ -133,8 +143,8 @@ impl Records {
         self.publish(now, self.own, contents.collect())
     }
 
-    /// Publishes the changes of this host's policy directory. `files` has the documents of each file, or `None` for a
-    /// file with a mistake, whose earlier documents stay.
+    /// Publishes the changes of this host's policy directory. `files` has the documents of each
+    /// file, or `None` for a file with a mistake, whose earlier documents stay.
     ///
     /// # Errors
     /// Fails, without any change, if the documents are too large or this host may not publish them.
@@ -173,8 +183,9 @@ impl Records {
         self.publish(now, self.own, contents)
     }
 
-    /// Publishes the containers of this host. Each comes with a stable number, which selects its record. A record is
-    /// published only if it has changed or is more than a day old. See [`Self::has_published`] for which have found room.
+    /// Publishes the containers of this host. Each comes with a stable number, which selects its
+    /// record. A record is published only if it has changed or is more than a day old. See
+    /// [`Self::has_published`] for which have found room.
     ///
     /// # Errors
     /// Fails, without any change, if the records are too large or this host may not publish them.
@@ -193,7 +204,7 @@ impl Records {
             let forwards = self.forwards && bucket == 0;
             let has_any = forwards || !endpoints.is_empty();
             let run = if has_any { self.run } else { 0 };
-            let content = Content::Endpoints {
+            let content = RecordContent::Endpoints {
                 bucket,
                 endpoints,
                 run,
@@ -201,7 +212,7 @@ impl Records {
             };
 
             let known = self.entries.get(&content.key(self.own));
-            let is_due = known.map_or(has_any, |Entry { record, signer, .. }| {
+            let is_due = known.map_or(has_any, |CheckedRecord { record, signer, .. }| {
                 let is_unsigned = signer.is_none() && self.credentials.is_some();
                 record.content != content
                     || is_unsigned
@@ -212,11 +223,12 @@ impl Records {
         self.publish(now, self.own, changed.collect())
     }
 
-    /// Returns whether this host's records have the labels and addresses of a container from [`Self::set_endpoints`].
+    /// Returns whether this host's records have the labels and addresses of a container from
+    /// [`Self::set_endpoints`].
     #[must_use]
     pub fn has_published(&self, number: u32, endpoint: &Endpoint) -> bool {
         let entry = self.entries.get(&bucket_key(self.own, bucket_of(number)));
-        let mut published = entry.into_iter().flat_map(Entry::endpoints);
+        let mut published = entry.into_iter().flat_map(CheckedRecord::endpoints);
 
         published.any(|other| {
             other.addresses == endpoint.addresses && other.workload == endpoint.workload

@@ -12,12 +12,12 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use weave_api_types::Report;
 use weave_api_types::v1::cluster::Secret;
-use weave_compat::status::{Layout, Page};
+use weave_compat::status::{PageLayout, StatusPage};
 use weave_http::{Listener, serve};
 use weave_ipam::mode::InitMode;
 use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
-use weave_node::Detail;
+use weave_node::ReportDetail;
 use weave_testkit::golden;
 
 use super::*;
@@ -25,31 +25,32 @@ use crate::for_tests::{self, ENDED, bare_config, config, router, router_with, st
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Server {
+struct TestHttpServer {
     addr: SocketAddr,
     stop: oneshot::Sender<()>,
     task: tokio::task::JoinHandle<()>,
 }
 
-async fn server(router: Router) -> Server {
+async fn server(router: Router) -> TestHttpServer {
     let listener = Listener::bind("127.0.0.1:0").await.unwrap().unwrap();
     let addr = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(serve(listener, router, async {
         let _ = stopped.await;
     }));
-    Server { addr, stop, task }
+    TestHttpServer { addr, stop, task }
 }
 
 #[derive(Debug, PartialEq)]
-struct Answer {
+struct ParsedHttpResponse {
     status: u16,
     headers: BTreeMap<String, String>,
     body: String,
 }
 
-impl Answer {
-    /// Parses a response without the parts that may differ: the date, the connection headers, and hints for status 405.
+impl ParsedHttpResponse {
+    /// Parses a response without the parts that may differ: the date, the connection headers, and
+    /// hints for status 405.
     fn parse(text: &str) -> Self {
         let (head, body) = text.split_once("\n\n").unwrap_or((text.trim_end(), ""));
         let mut lines = head.lines();
@@ -87,17 +88,23 @@ impl Answer {
 async fn ask_on(
     mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
     request: &str,
-) -> Answer {
+) -> ParsedHttpResponse {
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut text = String::new();
     tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut text))
         .await
         .unwrap()
         .unwrap();
-    Answer::parse(&text.replace("\r\n", "\n"))
+    ParsedHttpResponse::parse(&text.replace("\r\n", "\n"))
 }
 
-async fn ask(server: &Server, method: &str, path: &str, headers: &str, body: &str) -> Answer {
+async fn ask(
+    server: &TestHttpServer,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> ParsedHttpResponse {
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let length = body.len();
     let request = format!(
@@ -113,26 +120,26 @@ fn recorded() -> Report {
 }
 
 /// Returns the body of a successful response.
-async fn get(server: &Server, path: &str) -> String {
+async fn get(server: &TestHttpServer, path: &str) -> String {
     let answer = ask(server, "GET", path, "Accept: application/json\r\n", "").await;
     assert_eq!(answer.status, 200, "{path}");
     answer.body
 }
 
 /// Starts a node whose address ring never comes into being, so that requests for addresses wait.
-fn without_ring() -> Control {
+fn without_ring() -> ControlRouteState {
     let mut config = config();
     config.addresses.as_mut().unwrap().init = InitMode::Observer;
     start(config)
 }
 
 /// Returns the current report of a node.
-async fn report_of(control: &Control) -> Report {
-    control.node.report(Detail::All).await.unwrap().report
+async fn report_of(control: &ControlRouteState) -> Report {
+    control.node.report(ReportDetail::All).await.unwrap().report
 }
 
 /// Waits until this number of requests for addresses is pending.
-async fn wait_for_pending(control: &Control, count: usize) {
+async fn wait_for_pending(control: &ControlRouteState, count: usize) {
     let reached = async {
         while report_of(control)
             .await
@@ -186,7 +193,7 @@ async fn responses_match_weave_net() {
         let [first, second] = [("c1", 1), ("x1", 2)]
             .map(|(id, host)| format!(r#"{{"containerid":"{id}","addrs":["10.32.0.{host}/12"]}}"#));
         let answer = answer.replace(&format!("{second},{first}"), &format!("{first},{second}"));
-        assert_eq!(ours, Answer::parse(&answer), "{request}");
+        assert_eq!(ours, ParsedHttpResponse::parse(&answer), "{request}");
         asked += 1;
     }
 
@@ -533,7 +540,7 @@ async fn a_pending_request_may_end_after_the_stop_signal() {
     server.stop.send(()).unwrap();
     control
         .node
-        .tell(weave_node::Input::Stop {
+        .tell(weave_node::NodeInput::Stop {
             will_restart: false,
         })
         .await;
@@ -592,7 +599,7 @@ async fn status_pages_are_json_or_aligned() {
     let server = server(router_with(recorded())).await;
     let json = "Accept: application/json\r\n";
     let report = golden::report("04-three-dns.h1");
-    for (path, page) in Page::ALL {
+    for (path, page) in StatusPage::ALL {
         let answer = ask(&server, "GET", path, json, "").await;
         assert_eq!(answer.status, 200, "{path}");
         assert_eq!(answer.headers["content-type"], "application/json");
@@ -602,7 +609,7 @@ async fn status_pages_are_json_or_aligned() {
         let aligned = ask(&server, "GET", &format!("{path}?aligned=true"), "", "").await;
         assert_eq!(
             Some(aligned.body),
-            page.render(&report, Layout::Aligned),
+            page.render(&report, PageLayout::Aligned),
             "{path}"
         );
 
@@ -616,7 +623,7 @@ async fn status_pages_are_json_or_aligned() {
         .await;
         assert_eq!(
             Some(other.body),
-            page.render(&report, Layout::Fixed),
+            page.render(&report, PageLayout::Fixed),
             "{path}"
         );
     }

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use weave_api_types::hosts::{Cluster, Host, Role};
 
 use super::GAUGE;
-use super::page::Page;
+use super::page::MetricsPage;
 
 fn is_reachable(host: &Host) -> bool {
     host.last_seen_seconds == Some(0)
 }
 
-pub(super) fn membership(page: &mut Page, cluster: &Cluster) {
+pub(super) fn membership(page: &mut MetricsPage, cluster: &Cluster) {
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     for host in &cluster.hosts {
         let reachable = if is_reachable(host) { "yes" } else { "no" };

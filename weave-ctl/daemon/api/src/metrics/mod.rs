@@ -1,6 +1,7 @@
 //! Metrics in the text format of Prometheus (control.md 3.5), both Weave Net's and additional ones.
 //!
-//! `render` turns a report of the daemon into one page. Each of the other functions adds the metric families for one section of the report.
+//! `render` turns a report of the daemon into one page. Each of the other functions adds the metric
+//! families for one section of the report.
 
 mod membership;
 mod page;
@@ -12,7 +13,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use page::Page;
+use page::MetricsPage;
 use weave_api_types::network::count_by_state;
 use weave_api_types::{FastDatapath, Gossip, Ipam, OverlayInUse, Report, State};
 use weave_types::path_table::PathHealth;
@@ -23,7 +24,7 @@ const GAUGE: &str = "gauge";
 /// Renders all metrics of a report.
 #[must_use]
 pub(crate) fn render(report: &Report) -> String {
-    let mut page = Page::default();
+    let mut page = MetricsPage::default();
     process::process(&mut page);
     if let Some(process) = &report.process {
         let help = "1 while nothing can be saved: the disk is full, read-only or failing.";
@@ -127,7 +128,7 @@ pub(crate) fn render(report: &Report) -> String {
     page.text
 }
 
-fn router(page: &mut Page, report: &Report) {
+fn router(page: &mut MetricsPage, report: &Report) {
     let router = &report.router;
     let help = "Number of peer-to-peer connections terminated.";
     page.counter(
@@ -170,7 +171,7 @@ fn router(page: &mut Page, report: &Report) {
 }
 
 /// Traffic and round-trip time per neighbour.
-fn neighbours(page: &mut Page, report: &Report) {
+fn neighbours(page: &mut MetricsPage, report: &Report) {
     type Pick = fn(&weave_api_types::Traffic) -> [u64; 2];
     let families: [(&str, &str, Pick); 2] = [
         (
@@ -217,7 +218,7 @@ fn neighbours(page: &mut Page, report: &Report) {
 }
 
 /// Connections that do not use the fast path, each with its reason.
-fn fallbacks(page: &mut Page, report: &Report) {
+fn fallbacks(page: &mut MetricsPage, report: &Report) {
     let samples = report.router.connections.iter().filter_map(|connection| {
         let overlay = connection
             .overlay()
@@ -235,8 +236,9 @@ fn fallbacks(page: &mut Page, report: &Report) {
     page.samples(("weave_connection_fallback", help, GAUGE), samples);
 }
 
-/// The selected path of each peer. The others are only counted, so that addresses and relays create no series.
-fn paths(page: &mut Page, report: &Report) {
+/// The selected path of each peer. The others are only counted, so that addresses and relays create
+/// no series.
+fn paths(page: &mut MetricsPage, report: &Report) {
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     let mut round_trips = Vec::new();
     let mut losses = Vec::new();
@@ -296,7 +298,7 @@ fn paths(page: &mut Page, report: &Report) {
     page.samples(("weave_path_loss_ratio", help, GAUGE), losses);
 }
 
-fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
+fn fast_datapath(page: &mut MetricsPage, fastdp: &FastDatapath) {
     let help = "Number of packets seen by the fast path.";
     let counters = fastdp
         .counters
@@ -344,8 +346,8 @@ fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
     );
 }
 
-fn gossip(page: &mut Page, gossip: &Gossip) {
-    type Pick = fn(&weave_api_types::Volume) -> u64;
+fn gossip(page: &mut MetricsPage, gossip: &Gossip) {
+    type Pick = fn(&weave_api_types::MessageVolume) -> u64;
     let units: [(&str, &str, Pick); 2] = [
         ("bytes", "Bytes of gossip", |v| v.bytes),
         ("messages", "Gossip messages", |v| v.messages),
@@ -393,7 +395,7 @@ fn gossip(page: &mut Page, gossip: &Gossip) {
     );
 }
 
-fn ipam(page: &mut Page, ipam: &Ipam) {
+fn ipam(page: &mut MetricsPage, ipam: &Ipam) {
     let unreachable = ipam.entries.iter().filter(|entry| !entry.is_known_peer);
     let peers: BTreeSet<&str> = unreachable
         .clone()
@@ -429,7 +431,7 @@ fn ipam(page: &mut Page, ipam: &Ipam) {
 }
 
 /// Number of addresses in the ring by owner.
-fn owners(page: &mut Page, ipam: &Ipam) {
+fn owners(page: &mut MetricsPage, ipam: &Ipam) {
     let samples = weave_compat::status::shares(ipam, "")
         .into_iter()
         .map(|share| {

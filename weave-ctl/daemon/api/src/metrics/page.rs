@@ -1,17 +1,17 @@
 //! Writer for the Prometheus text format (0.0.4).
 //!
-//! The common libraries write OpenMetrics, which names a counter's family without `_total`. They could not reproduce
-//! Weave Net's line `# TYPE weave_connection_terminations_total`.
+//! The common libraries write OpenMetrics, which names a counter's family without `_total`. They
+//! could not reproduce Weave Net's line `# TYPE weave_connection_terminations_total`.
 
 use std::fmt::{Display, Write as _};
 
 /// Text in the Prometheus format.
 #[derive(Default)]
-pub(crate) struct Page {
+pub(crate) struct MetricsPage {
     pub(crate) text: String,
 }
 
-impl Page {
+impl MetricsPage {
     /// Starts a family of metrics. Its samples must follow.
     pub(crate) fn family(&mut self, name: &str, help: &str, kind: &str) {
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");

@@ -3,9 +3,9 @@
 use weave_api_types::policy::Policy;
 
 use super::COUNTER;
-use super::page::Page;
+use super::page::MetricsPage;
 
-pub(super) fn policy(page: &mut Page, policy: &Policy) {
+pub(super) fn policy(page: &mut MetricsPage, policy: &Policy) {
     let usage = &policy.usage;
     let name = "weavenpc_blocked_connections_total";
     page.family(

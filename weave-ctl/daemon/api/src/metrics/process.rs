@@ -1,9 +1,9 @@
 //! Standard `process_*` metrics of the Prometheus client libraries.
 
-use super::page::Page;
+use super::page::MetricsPage;
 
 /// Adds the `process_*` metrics. Values that cannot be read are left out.
-pub(crate) fn process(page: &mut Page) {
+pub(crate) fn process(page: &mut MetricsPage) {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The second field, the name of the program in parentheses, may contain spaces.
     let (_, fields) = stat.rsplit_once(')').unwrap_or_default();

@@ -3,16 +3,17 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use weave_api_types::{
-    Channel, FastDatapath, MapFill, MapRepairs, Process, Repairs, Sleeve, Traffic, Volume,
+    FastDatapath, GossipChannelStats, MapFill, MapRepairs, MessageVolume, ProcessStatus, Repairs,
+    Sleeve, Traffic,
 };
 use weave_testkit::golden;
 
-use weave_api_types::Remote;
+use weave_api_types::RemotePeerStatus;
 
 use super::*;
 
-/// Removes the values of `process_*`, which belong to the test process, writes all numbers in the same form, and sorts
-/// the lines.
+/// Removes the values of `process_*`, which belong to the test process, writes all numbers in the
+/// same form, and sorts the lines.
 fn comparable(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = text
         .lines()
@@ -120,7 +121,7 @@ fn full() -> Report {
         counts: [("bridge".to_owned(), 1)].into(),
         ..Repairs::default()
     });
-    report.process = Some(Process::default());
+    report.process = Some(ProcessStatus::default());
     report.cluster = Some(cluster());
     report.ipam.as_mut().unwrap().default_subnet = "10.32.0.0/13".to_owned();
 
@@ -156,12 +157,12 @@ fn full() -> Report {
         bytes_out: 4,
     };
     let connection = report.router.connections.first_mut().unwrap();
-    connection.remote = Some(Remote {
+    connection.remote = Some(RemotePeerStatus {
         name: "7a:00:00:00:00:02".to_owned(),
         nick_name: "host \"two\"\n\\".to_owned(),
         round_trip_micros: Some(1500),
         traffic: ["fastdp", "sleeve"].map(|o| (o.to_owned(), traffic)).into(),
-        ..Remote::default()
+        ..RemotePeerStatus::default()
     });
     let attrs = [
         ("name", "sleeve"),
@@ -198,11 +199,11 @@ fn full() -> Report {
     });
     report.dns.as_mut().unwrap().queries = counters(&["local", "forwarded"]);
 
-    let volume = Volume {
+    let volume = MessageVolume {
         messages: 2,
         bytes: 99,
     };
-    let channel = Channel {
+    let channel = GossipChannelStats {
         sent: [("full".to_owned(), volume)].into(),
         received: volume,
         skipped: 1,
@@ -224,7 +225,8 @@ fn is_name(text: &str) -> bool {
             .all(|(i, c)| c == '_' || c.is_ascii_alphabetic() || (i > 0 && c.is_ascii_digit()))
 }
 
-/// Parses labels like `{a="b",c="d"}` at the start. Returns them unescaped, and the rest of the text.
+/// Parses labels like `{a="b",c="d"}` at the start. Returns them unescaped, and the rest of the
+/// text.
 fn labels(mut rest: &str) -> (BTreeMap<String, String>, &str) {
     let mut labels = BTreeMap::new();
     let Some(inside) = rest.strip_prefix('{') else {
@@ -264,8 +266,9 @@ fn labels(mut rest: &str) -> (BTreeMap<String, String>, &str) {
     }
 }
 
-/// Parses the text format strictly. Returns the type and samples of each family. Panics at what `promtool check
-/// metrics` rejects: samples without a family, repeated or split families, counters without `_total`.
+/// Parses the text format strictly. Returns the type and samples of each family. Panics at what
+/// `promtool check metrics` rejects: samples without a family, repeated or split families, counters
+/// without `_total`.
 fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)> {
     let mut families: BTreeMap<String, (String, Vec<BTreeMap<String, String>>)> = BTreeMap::new();
     let mut current = String::new();

@@ -18,15 +18,16 @@ use weave_node::RequestError;
 use weave_node_handle::NodeHandle;
 use weave_types::address::Cidr;
 
-use super::{Routes, invalid};
+use super::{ApiRoutes, invalid};
 
-/// Time for which a revocation waits for confirmations. Hosts that have lost their relay need some to connect directly.
+/// Time for which a revocation waits for confirmations. Hosts that have lost their relay need some
+/// to connect directly.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shortest and longest interval at which the hosts are asked.
 const ASK_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-pub(crate) fn routes() -> Routes<NodeHandle> {
-    Routes::new()
+pub(crate) fn routes() -> ApiRoutes<NodeHandle> {
+    ApiRoutes::new()
         .with(init)
         .with(lock)
         .with(recover)

@@ -1,5 +1,5 @@
-//! Interfaces of containers, for commands and for the CNI plugin. Only root may use these routes, because the daemon
-//! opens the namespaces and files that a request names.
+//! Interfaces of containers, for commands and for the CNI plugin. Only root may use these routes,
+//! because the daemon opens the namespaces and files that a request names.
 
 use std::sync::Arc;
 
@@ -10,33 +10,37 @@ use weave_api_types::v1::{Access, Error, Route};
 use weave_endpoints::command::{Attach, Changed, Detach, Find, Found, Name, Named};
 use weave_http::reply;
 
-use super::Admitted;
-use super::host::Host;
-use super::openapi::{Description, json_body};
+use super::AdmittedRequest;
+use super::host::HostApiState;
+use super::openapi::{ApiDescription, json_body};
 
 /// A request may list all containers of the host.
 pub(super) const CNI: Route = Route::post("/v1/cni", Access::Root).with_body_limit(16 << 20);
 
-pub(super) async fn find(host: Arc<Host>, request: Find) -> Result<Found, Error> {
+pub(super) async fn find(host: Arc<HostApiState>, request: Find) -> Result<Found, Error> {
     let records = host.endpoints.find(&request.target).await?;
     Ok(Found { records })
 }
 
-pub(super) async fn attach(host: Arc<Host>, request: Attach) -> Result<Changed, Error> {
+pub(super) async fn attach(host: Arc<HostApiState>, request: Attach) -> Result<Changed, Error> {
     Ok(host.endpoints.attach(request).await?)
 }
 
-pub(super) async fn detach(host: Arc<Host>, request: Detach) -> Result<Changed, Error> {
+pub(super) async fn detach(host: Arc<HostApiState>, request: Detach) -> Result<Changed, Error> {
     Ok(host.endpoints.detach(request).await?)
 }
 
-pub(super) async fn name(host: Arc<Host>, request: Name) -> Result<Named, Error> {
+pub(super) async fn name(host: Arc<HostApiState>, request: Name) -> Result<Named, Error> {
     let is_known = host.endpoints.name(request).await?;
     Ok(Named { is_known })
 }
 
-/// The plugin has no JSON parser and prints the response as it is, so the runtime's format is not wrapped in ours.
-pub(super) async fn run_cni(host: Arc<Host>, call: Admitted) -> Result<Response, Error> {
+/// The plugin has no JSON parser and prints the response as it is, so the runtime's format is not
+/// wrapped in ours.
+pub(super) async fn run_cni(
+    host: Arc<HostApiState>,
+    call: AdmittedRequest,
+) -> Result<Response, Error> {
     let process = call.process.map(|process| process.0);
     Ok(match host.cni.run(&call.body, process).await {
         Ok(result) if result.is_empty() => reply::no_content(),
@@ -45,7 +49,7 @@ pub(super) async fn run_cni(host: Arc<Host>, call: Admitted) -> Result<Response,
     })
 }
 
-pub(super) fn describe_cni(description: &mut Description) {
+pub(super) fn describe_cni(description: &mut ApiDescription) {
     let object = json!({"type": "object"});
     let operation = json!({
         "operationId": "RunPlugin",

@@ -6,32 +6,32 @@ use tokio::sync::watch;
 use weave_api_types::v1::paths::{ListPaths, PathList};
 use weave_api_types::v1::services::{ListServices, ServiceList};
 use weave_api_types::v1::{CheckReady, Done, Error, ErrorCode};
-use weave_compat::http::Status;
-use weave_node::Detail;
+use weave_compat::http::StatusSource;
+use weave_node::ReportDetail;
 
-use super::{Routes, openapi};
+use super::{ApiRoutes, openapi};
 
 /// Success, or the reason why the host is not ready for containers.
 pub type Readiness = Result<(), String>;
 
 /// State of the routes that only read. Cheap to clone.
 #[derive(Clone)]
-pub struct Health {
-    pub status: Status,
+pub struct HealthState {
+    pub status: StatusSource,
     /// Whether a Kubernetes node has its address and has reached the others.
     pub joined: watch::Receiver<Readiness>,
 }
 
-pub(crate) fn routes() -> Routes<Health> {
-    Routes::new()
+pub(crate) fn routes() -> ApiRoutes<HealthState> {
+    ApiRoutes::new()
         .with(ready)
         .with(paths)
         .with(services)
         .with_raw(openapi::ROUTE, openapi::describe, openapi::serve)
 }
 
-async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
-    let report = (health.status.report)(Detail::Metrics).await?;
+async fn ready(health: HealthState, _: CheckReady) -> Result<Done, Error> {
+    let report = (health.status.report)(ReportDetail::Metrics).await?;
     let is_starting = !health.status.is_ready.load(Ordering::Acquire);
     let hold = report.restore().map(ToString::to_string);
     let cannot_allocate = report
@@ -54,12 +54,15 @@ async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
     }
 }
 
-async fn paths(health: Health, _: ListPaths) -> Result<PathList, Error> {
-    let hosts = (health.status.report)(Detail::Metrics).await?.router.paths;
+async fn paths(health: HealthState, _: ListPaths) -> Result<PathList, Error> {
+    let hosts = (health.status.report)(ReportDetail::Metrics)
+        .await?
+        .router
+        .paths;
     Ok(PathList { hosts })
 }
 
-async fn services(health: Health, _: ListServices) -> Result<ServiceList, Error> {
-    let services = (health.status.report)(Detail::All).await?.services;
+async fn services(health: HealthState, _: ListServices) -> Result<ServiceList, Error> {
+    let services = (health.status.report)(ReportDetail::All).await?.services;
     Ok(ServiceList { services })
 }

@@ -9,16 +9,16 @@ use weave_endpoints::Endpoints;
 use weave_endpoints::host::{AddHostAddresses, HostAddresses, RemoveHostAddresses};
 use weave_inspect::Inspector;
 use weave_inspect::messages::{ClusterView, Outcome, RunProbe, Wanted};
-use weave_linux::service::{Kind, Service, Target};
+use weave_linux::service::{Service, ServiceDirection, ServiceTarget};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 use weave_services::{ServiceChange, Services};
 
-use super::{Routes, endpoints, networks, policy, rejected};
+use super::{ApiRoutes, endpoints, networks, policy, rejected};
 
 /// Parts of the daemon that change or inspect the host.
 #[derive(Clone)]
-pub struct Host {
+pub struct HostApiState {
     pub node: NodeHandle,
     pub kernel: HostHandle,
     pub services: Services,
@@ -28,8 +28,8 @@ pub struct Host {
 }
 
 /// Returns the routes of `kubectl weave`. They change nothing, and tell no secret.
-pub(crate) fn reader_routes() -> Routes<Arc<Host>> {
-    Routes::new()
+pub(crate) fn reader_routes() -> ApiRoutes<Arc<HostApiState>> {
+    ApiRoutes::new()
         .with(query)
         .with(probe)
         .with(policy::list)
@@ -37,7 +37,7 @@ pub(crate) fn reader_routes() -> Routes<Arc<Host>> {
         .with(policy::check)
 }
 
-pub(crate) fn routes() -> Routes<Arc<Host>> {
+pub(crate) fn routes() -> ApiRoutes<Arc<HostApiState>> {
     reader_routes()
         .with(add_addresses)
         .with(remove_addresses)
@@ -58,7 +58,10 @@ pub(crate) fn routes() -> Routes<Arc<Host>> {
         .with_raw(endpoints::CNI, endpoints::describe_cni, endpoints::run_cni)
 }
 
-async fn add_addresses(host: Arc<Host>, request: AddHostAddresses) -> Result<HostAddresses, Error> {
+async fn add_addresses(
+    host: Arc<HostApiState>,
+    request: AddHostAddresses,
+) -> Result<HostAddresses, Error> {
     match host.endpoints.add_host_addresses(request, None).await {
         Err(weave_endpoints::Error::Control(error)) => {
             Err(weave_compat::http::expose_error(error).into())
@@ -68,25 +71,25 @@ async fn add_addresses(host: Arc<Host>, request: AddHostAddresses) -> Result<Hos
 }
 
 async fn remove_addresses(
-    host: Arc<Host>,
+    host: Arc<HostApiState>,
     request: RemoveHostAddresses,
 ) -> Result<HostAddresses, Error> {
     Ok(host.endpoints.remove_host_addresses(request).await?)
 }
 
-fn targets(texts: &[String]) -> Result<Vec<Target>, Error> {
+fn targets(texts: &[String]) -> Result<Vec<ServiceTarget>, Error> {
     texts
         .iter()
         .map(|text| text.parse().map_err(rejected))
         .collect()
 }
 
-async fn add_service(host: Arc<Host>, request: AddService) -> Result<Done, Error> {
+async fn add_service(host: Arc<HostApiState>, request: AddService) -> Result<Done, Error> {
     let service = Service {
         kind: match request.kind {
-            ServiceKind::Export => Kind::Export,
-            ServiceKind::Import => Kind::Import,
-            ServiceKind::Route => Kind::Route,
+            ServiceKind::Export => ServiceDirection::Export,
+            ServiceKind::Import => ServiceDirection::Import,
+            ServiceKind::Route => ServiceDirection::Route,
         },
         listen: request.listen.parse().map_err(rejected)?,
         check: request.check,
@@ -97,23 +100,23 @@ async fn add_service(host: Arc<Host>, request: AddService) -> Result<Done, Error
     Ok(Done {})
 }
 
-async fn bind_service(host: Arc<Host>, request: BindService) -> Result<Done, Error> {
+async fn bind_service(host: Arc<HostApiState>, request: BindService) -> Result<Done, Error> {
     let listen = request.listen.parse().map_err(rejected)?;
     let change = ServiceChange::Bind(listen, targets(&request.targets)?);
     host.services.change(change).await?;
     Ok(Done {})
 }
 
-async fn remove_service(host: Arc<Host>, request: RemoveService) -> Result<Done, Error> {
+async fn remove_service(host: Arc<HostApiState>, request: RemoveService) -> Result<Done, Error> {
     let listen = request.listen.parse().map_err(rejected)?;
     host.services.change(ServiceChange::Remove(listen)).await?;
     Ok(Done {})
 }
 
-async fn query(host: Arc<Host>, wanted: Wanted) -> Result<ClusterView, Error> {
+async fn query(host: Arc<HostApiState>, wanted: Wanted) -> Result<ClusterView, Error> {
     Ok(host.inspector.query_cluster(wanted).await?)
 }
 
-async fn probe(host: Arc<Host>, request: RunProbe) -> Result<Outcome, Error> {
+async fn probe(host: Arc<HostApiState>, request: RunProbe) -> Result<Outcome, Error> {
     Ok(host.inspector.run_probe(request).await?)
 }

@@ -1,7 +1,7 @@
 //! Routes under `/v1` (docs/reference/api.md).
 //!
-//! A route exists only by being added to [`Routes`], which checks the caller's access before it reads the body, and
-//! records the route for the OpenAPI description. So no route can lack either.
+//! A route exists only by being added to [`ApiRoutes`], which checks the caller's access before it
+//! reads the body, and records the route for the OpenAPI description. So no route can lack either.
 
 pub(crate) mod cluster;
 mod endpoints;
@@ -23,7 +23,7 @@ use axum::{Json, Router};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use openapi::{Describe, Description};
+use openapi::{ApiDescription, Describe};
 use weave_api_types::v1::{Access, Error, ErrorCode, Method, Operation, Route};
 use weave_http::{CallerProcess, reply};
 
@@ -31,23 +31,24 @@ use weave_http::{CallerProcess, reply};
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Request that has passed the checks of its route.
-struct Admitted {
+struct AdmittedRequest {
     body: Bytes,
     process: Option<CallerProcess>,
 }
 
-/// Handler without its types, so that axum's generic code is compiled once for each state and not for each route.
+/// Handler without its types, so that axum's generic code is compiled once for each state and not
+/// for each route.
 type Handler<S> = std::sync::Arc<
-    dyn Fn(S, Admitted) -> BoxFuture<'static, Result<Response, Error>> + Send + Sync,
+    dyn Fn(S, AdmittedRequest) -> BoxFuture<'static, Result<Response, Error>> + Send + Sync,
 >;
 
 /// Routes whose handlers share the state `S`.
-pub(crate) struct Routes<S> {
+pub(crate) struct ApiRoutes<S> {
     handlers: Vec<(Route, Handler<S>)>,
     descriptions: Vec<Describe>,
 }
 
-impl<S: Clone + Send + Sync + 'static> Routes<S> {
+impl<S: Clone + Send + Sync + 'static> ApiRoutes<S> {
     fn new() -> Self {
         Self {
             handlers: Vec::new(),
@@ -63,7 +64,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     {
         self.with_raw(
             O::ROUTE,
-            Description::operation::<O>,
+            ApiDescription::operation::<O>,
             move |state, request| async move {
                 let operation = parse(&request.body)?;
                 Ok(Json(handler(state, operation).await?).into_response())
@@ -76,7 +77,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         mut self,
         route: Route,
         describe: Describe,
-        handler: impl Fn(S, Admitted) -> F + Send + Sync + 'static,
+        handler: impl Fn(S, AdmittedRequest) -> F + Send + Sync + 'static,
     ) -> Self
     where
         F: Future<Output = Result<Response, Error>> + Send + 'static,
@@ -114,7 +115,7 @@ fn refuse(route: Route, error: &Error) -> Response {
 }
 
 /// Checks the caller and the method, and reads the body.
-async fn admit(route: Route, request: Request) -> Result<Admitted, Error> {
+async fn admit(route: Route, request: Request) -> Result<AdmittedRequest, Error> {
     let access = request.extensions().get::<Access>();
     if access.is_none_or(|access| *access < route.access) {
         return Err(ErrorCode::Forbidden.error(match route.access {
@@ -133,7 +134,7 @@ async fn admit(route: Route, request: Request) -> Result<Admitted, Error> {
     let limit = route.body_limit;
     let body = Limited::new(request.into_body(), limit).collect();
     match tokio::time::timeout(BODY_TIMEOUT, body).await {
-        Ok(Ok(body)) => Ok(Admitted {
+        Ok(Ok(body)) => Ok(AdmittedRequest {
             body: body.to_bytes(),
             process,
         }),

@@ -7,12 +7,12 @@ use weave_api_types::v1::networks::{
     RemoveNetwork,
 };
 use weave_api_types::v1::{Done, Error};
-use weave_types::network::{GatewayChoice, Holder, NetworkSpec};
+use weave_types::network::{GatewayChoice, NetworkHolder, NetworkSpec};
 
-use super::host::Host;
+use super::host::HostApiState;
 use super::rejected;
 
-pub(super) async fn list(host: Arc<Host>, _: ListNetworks) -> Result<NetworkList, Error> {
+pub(super) async fn list(host: Arc<HostApiState>, _: ListNetworks) -> Result<NetworkList, Error> {
     host.node.started().await?;
     let table = host.node.networks();
     let mut networks = vec![NetworkInfo::of_default(
@@ -26,7 +26,7 @@ pub(super) async fn list(host: Arc<Host>, _: ListNetworks) -> Result<NetworkList
 }
 
 pub(super) async fn create(
-    host: Arc<Host>,
+    host: Arc<HostApiState>,
     request: CreateNetwork,
 ) -> Result<CreatedNetwork, Error> {
     let CreateNetwork {
@@ -45,7 +45,7 @@ pub(super) async fn create(
     };
 
     host.endpoints.control().host.check_isolation().await?;
-    let network = host.node.hold_network(spec, Holder::User).await?;
+    let network = host.node.hold_network(spec, NetworkHolder::User).await?;
     let table = host.node.networks();
     let Some(entry) = table.all().iter().find(|entry| entry.network == network) else {
         return Err(rejected(format!(
@@ -69,12 +69,15 @@ pub(super) async fn create(
     })
 }
 
-pub(super) async fn release(host: Arc<Host>, request: ReleaseNetwork) -> Result<Done, Error> {
+pub(super) async fn release(
+    host: Arc<HostApiState>,
+    request: ReleaseNetwork,
+) -> Result<Done, Error> {
     host.node.withdraw_network(request.name).await?;
     Ok(Done {})
 }
 
-pub(super) async fn remove(host: Arc<Host>, request: RemoveNetwork) -> Result<Done, Error> {
+pub(super) async fn remove(host: Arc<HostApiState>, request: RemoveNetwork) -> Result<Done, Error> {
     host.node.remove_network(request.name).await?;
     Ok(Done {})
 }

@@ -9,22 +9,22 @@ use utoipa::ToSchema;
 use utoipa::openapi::{RefOr, Schema};
 use weave_api_types::v1::{Access, Error, ErrorCode, Method, Operation, Route};
 
-use super::health::Health;
-use super::{Admitted, cluster, health, host};
+use super::health::HealthState;
+use super::{AdmittedRequest, cluster, health, host};
 
 pub(super) const ROUTE: Route = Route::get("/v1/openapi.json", Access::Reader);
 
 /// Adds one route to a description.
-pub(super) type Describe = fn(&mut Description);
+pub(super) type Describe = fn(&mut ApiDescription);
 
 /// Paths, and the schemas to which they refer.
 #[derive(Default)]
-pub(super) struct Description {
+pub(super) struct ApiDescription {
     paths: BTreeMap<&'static str, Value>,
     schemas: Vec<(String, RefOr<Schema>)>,
 }
 
-impl Description {
+impl ApiDescription {
     fn of_all_routes() -> Self {
         let mut description = Self::default();
         let all = [
@@ -94,7 +94,7 @@ pub(super) fn json_body(description: &str, schema: &Value) -> Value {
     json!({"description": description, "content": {"application/json": {"schema": schema}}})
 }
 
-pub(super) fn describe(description: &mut Description) {
+pub(super) fn describe(description: &mut ApiDescription) {
     let operation = json!({
         "operationId": "Describe",
         "description": "Returns this description.",
@@ -103,8 +103,8 @@ pub(super) fn describe(description: &mut Description) {
     description.route(ROUTE, operation);
 }
 
-pub(super) async fn serve(_: Health, _: Admitted) -> Result<Response, Error> {
-    Ok(Json(Description::of_all_routes().into_document()).into_response())
+pub(super) async fn serve(_: HealthState, _: AdmittedRequest) -> Result<Response, Error> {
+    Ok(Json(ApiDescription::of_all_routes().into_document()).into_response())
 }
 
 #[cfg(test)]
@@ -118,7 +118,7 @@ mod tests {
             env!("CARGO_MANIFEST_DIR"),
             "/../../../docs/reference/openapi.json"
         );
-        let text = format!("{:#}\n", Description::of_all_routes().into_document());
+        let text = format!("{:#}\n", ApiDescription::of_all_routes().into_document());
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &text).unwrap();
         }
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn no_two_schemas_have_the_same_name() {
-        let schemas = Description::of_all_routes().schemas;
+        let schemas = ApiDescription::of_all_routes().schemas;
         let by_name = BTreeMap::from_iter(schemas.clone());
         for (name, schema) in schemas {
             assert!(by_name[&name] == schema, "{name}");

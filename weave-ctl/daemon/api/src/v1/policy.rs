@@ -9,20 +9,23 @@ use weave_api_types::v1::policy::{
     ApplyPolicies, CheckConnection, ConnectionVerdict, ContainerRules, DeletePolicies, DenialList,
     ListDenials, ListPolicies, PolicyChange, PolicyFile, PolicyList, ShowRules,
 };
-use weave_node::Detail;
+use weave_node::ReportDetail;
 use weave_node::policy::PolicyView;
 use weave_policy::document::{Document, DocumentId, DocumentKind};
 use weave_policy::{explain, yaml};
 
-use super::host::Host;
+use super::host::HostApiState;
 use super::rejected;
 
-async fn view(host: &Host) -> Result<Box<PolicyView>, Error> {
+async fn view(host: &HostApiState) -> Result<Box<PolicyView>, Error> {
     host.kernel.settle().await?;
     Ok(host.node.policy_view().await?)
 }
 
-pub(super) async fn apply(host: Arc<Host>, request: ApplyPolicies) -> Result<PolicyChange, Error> {
+pub(super) async fn apply(
+    host: Arc<HostApiState>,
+    request: ApplyPolicies,
+) -> Result<PolicyChange, Error> {
     let mut documents: Vec<_> = parse(&request.files)?.into_values().collect();
     if request.audit {
         documents = documents
@@ -45,7 +48,7 @@ pub(super) async fn apply(host: Arc<Host>, request: ApplyPolicies) -> Result<Pol
 }
 
 pub(super) async fn delete(
-    host: Arc<Host>,
+    host: Arc<HostApiState>,
     request: DeletePolicies,
 ) -> Result<PolicyChange, Error> {
     let mut names = request.names;
@@ -63,7 +66,8 @@ pub(super) async fn delete(
     Ok(PolicyChange { deleted, ..saved })
 }
 
-/// Finds the document with this name. Those of Kubernetes can't be deleted here, and get an error that says so.
+/// Finds the document with this name. Those of Kubernetes can't be deleted here, and get an error
+/// that says so.
 fn find_deletable(view: &PolicyView, name: &str) -> Result<DocumentId, Error> {
     explain::find_document(view.sources.keys(), name).map_err(|why| {
         match explain::find_document(view.of_cluster.iter(), name) {
@@ -76,7 +80,7 @@ fn find_deletable(view: &PolicyView, name: &str) -> Result<DocumentId, Error> {
 }
 
 /// Waits until a change is saved. It is already in force, so a failure is only a warning.
-async fn save(host: &Host, mut warnings: Vec<String>) -> Result<PolicyChange, Error> {
+async fn save(host: &HostApiState, mut warnings: Vec<String>) -> Result<PolicyChange, Error> {
     if let Err(why) = host.node.flush().await {
         warnings.push(format!(
             "this host may forget the change when weave restarts: {why}"
@@ -89,9 +93,9 @@ async fn save(host: &Host, mut warnings: Vec<String>) -> Result<PolicyChange, Er
     })
 }
 
-pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList, Error> {
+pub(super) async fn list(host: Arc<HostApiState>, _: ListPolicies) -> Result<PolicyList, Error> {
     let view = view(&host).await?;
-    let report = host.node.report(Detail::Metrics).await?;
+    let report = host.node.report(ReportDetail::Metrics).await?;
     let report = host
         .kernel
         .complete(report)
@@ -125,22 +129,29 @@ pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList,
     })
 }
 
-pub(super) async fn show(host: Arc<Host>, request: ShowRules) -> Result<ContainerRules, Error> {
+pub(super) async fn show(
+    host: Arc<HostApiState>,
+    request: ShowRules,
+) -> Result<ContainerRules, Error> {
     explain::show(&view(&host).await?.world, &request.container).map_err(rejected)
 }
 
 pub(super) async fn check(
-    host: Arc<Host>,
+    host: Arc<HostApiState>,
     request: CheckConnection,
 ) -> Result<ConnectionVerdict, Error> {
     Ok(host.inspector.check(request).await?)
 }
 
-pub(super) async fn denials(host: Arc<Host>, request: ListDenials) -> Result<DenialList, Error> {
+pub(super) async fn denials(
+    host: Arc<HostApiState>,
+    request: ListDenials,
+) -> Result<DenialList, Error> {
     Ok(host.kernel.policy().denials_since(request.cursor).await)
 }
 
-/// Parses the documents of all files. Fails if a file is invalid or empty, or if a document occurs twice.
+/// Parses the documents of all files. Fails if a file is invalid or empty, or if a document occurs
+/// twice.
 fn parse(files: &[PolicyFile]) -> Result<BTreeMap<DocumentId, Document>, Error> {
     let mut all = BTreeMap::new();
     for PolicyFile { name, text } in files {

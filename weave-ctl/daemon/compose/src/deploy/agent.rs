@@ -1,7 +1,9 @@
-//! `weave compose agent`: the part of a deployment that runs on a host, as the user who has logged in with SSH.
+//! `weave compose agent`: the part of a deployment that runs on a host, as the user who has logged
+//! in with SSH.
 //!
-//! `serve` reads the deploying machine's requests from standard input, and the agent carries them out. Each deployment is
-//! first checked in a temporary copy of the project. `DeployedState` records what earlier deployments have installed.
+//! `serve` reads the deploying machine's requests from standard input, and the agent carries them
+//! out. Each deployment is first checked in a temporary copy of the project. `DeployedState`
+//! records what earlier deployments have installed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -20,17 +22,17 @@ use weave_client::output::note;
 
 use super::forward;
 use super::protocol::{
-    Departure, Deployment, HostPlan, RESPONSE_PREFIX, Relations, Request, Response, ServiceChange,
-    Upload, VERSION,
+    AgentRequest, Deployment, HostPlan, RESPONSE_PREFIX, RemovalTime, Response, ServiceChange,
+    ServiceRelations, Upload, VERSION,
 };
-use super::services::{self, Goal, LocalService};
+use super::services::{self, LocalService, ServiceGoal};
 use super::sync::{self, FileChanges, Manifest};
 use crate::program::{ALL_PROFILES, Compose};
 use crate::project::{Project, Services, join, quoted};
 use crate::saved::{self, SavedProject};
-use crate::setup::Inspection;
+use crate::setup::ProjectInspection;
 use crate::{
-    Env, Failure, Outcome, Selection, SetupRequest, cannot_change, checksum, engine, setup,
+    Env, Failure, Outcome, ProjectSelection, SetupRequest, cannot_change, checksum, engine, setup,
 };
 
 /// Time without a heartbeat after which the client counts as gone.
@@ -62,7 +64,8 @@ struct ServiceInputs {
 }
 
 impl ServiceInputs {
-    /// Returns whether a mounted file is new, changed or gone. The current directory must be the project's, or its preview.
+    /// Returns whether a mounted file is new, changed or gone. The current directory must be the
+    /// project's, or its preview.
     fn has_other_files_than(&self, old: &Self) -> bool {
         let mut files = self.mounted_files.iter();
         let is_changed = files.any(|(path, hash)| old.mounted_files.get(path) != Some(hash));
@@ -107,7 +110,7 @@ pub(super) fn is_deployed_copy(
 /// # Errors
 /// If the client has gone silent.
 pub async fn serve(project: &str, env: &Env) -> Outcome {
-    let mut agent = Agent {
+    let mut agent = DeployAgent {
         project,
         env,
         lock: None,
@@ -125,7 +128,8 @@ pub async fn serve(project: &str, env: &Env) -> Outcome {
     });
 
     while let Some(line) = next_request(&mut lines).await? {
-        // A step may take a long time, so keep reading. The client sends only heartbeats while it waits, so anything else means that it has left.
+        // A step may take a long time, so keep reading. The client sends only heartbeats while it
+        // waits, so anything else means that it has left.
         let result = tokio::select! {
             result = agent.handle(&line) => result,
             _ = next_request(&mut lines) => return Ok(()),
@@ -173,9 +177,9 @@ pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
 
     let mut words = state.compose;
     if words.is_empty() {
-        let selection = Selection {
+        let selection = ProjectSelection {
             name: Some(project.to_owned()),
-            ..Selection::default()
+            ..ProjectSelection::default()
         };
         words = Compose::find(&selection).await?.words(&[]);
     }
@@ -204,8 +208,8 @@ pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
     bail!("Cannot run Compose in {}: {error}", directory.display())
 }
 
-/// Runs a program, and ends it when the client leaves. Without a terminal, SSH signals that only by closing the input, and a
-/// program that prints nothing would never notice.
+/// Runs a program, and ends it when the client leaves. Without a terminal, SSH signals that only by
+/// closing the input, and a program that prints nothing would never notice.
 fn run_until_input_ends(mut command: Command) -> io::Result<ExitStatus> {
     let mut child = command.stdin(Stdio::null()).process_group(0).spawn()?;
     let group = Pid::from_raw(child.id().cast_signed());
@@ -218,7 +222,8 @@ fn run_until_input_ends(mut command: Command) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-/// Waits for the lock of a project. Programs inherit it, so it lasts as long as a Compose that has outlived its agent.
+/// Waits for the lock of a project. Programs inherit it, so it lasts as long as a Compose that has
+/// outlived its agent.
 async fn lock(project: &str) -> Result<File, Failure> {
     let directory = saved::create_directory(project)?;
     let file = File::open(&directory).map_err(cannot_change(&directory))?;
@@ -242,7 +247,7 @@ async fn lock(project: &str) -> Result<File, Failure> {
     Ok(file)
 }
 
-struct Agent<'a> {
+struct DeployAgent<'a> {
     project: &'a str,
     env: &'a Env,
     lock: Option<File>,
@@ -254,36 +259,36 @@ struct Agent<'a> {
 /// Deployment that has passed its check.
 struct CheckedDeployment {
     directory: PathBuf,
-    selection: Selection,
+    selection: ProjectSelection,
     request: SetupRequest,
     files: FileChanges,
-    inspection: Inspection,
+    inspection: ProjectInspection,
     inputs: BTreeMap<String, ServiceInputs>,
 }
 
-impl Agent<'_> {
+impl DeployAgent<'_> {
     async fn handle(&mut self, line: &str) -> Result<Value, Failure> {
         match (serde_json::from_str(line), &self.checked) {
-            (Ok(Request::Lock { version: VERSION }), _) => {
+            (Ok(AgentRequest::Lock { version: VERSION }), _) => {
                 self.lock = Some(lock(self.project).await?);
                 Ok(Value::Null)
             }
-            (Ok(Request::Check(deployment)), _) if self.lock.is_some() => {
+            (Ok(AgentRequest::Check(deployment)), _) if self.lock.is_some() => {
                 Ok(json!(self.check(*deployment).await?))
             }
-            (Ok(Request::RemoveNetworks), Some(checked)) => Ok(json!(
+            (Ok(AgentRequest::RemoveNetworks), Some(checked)) => Ok(json!(
                 checked.inspection.remove_old_networks(self.env).await?
             )),
-            (Ok(Request::Install), Some(checked)) => Ok(json!(self.install(checked).await?)),
-            (Ok(Request::Start { service }), Some(checked)) => {
+            (Ok(AgentRequest::Install), Some(checked)) => Ok(json!(self.install(checked).await?)),
+            (Ok(AgentRequest::Start { service }), Some(checked)) => {
                 let is_fresh = self.start(checked, &service).await?;
                 self.fresh.extend(is_fresh.then_some(service));
                 Ok(json!(is_fresh))
             }
-            (Ok(Request::Await { service, probation }), Some(checked)) => Ok(json!(
+            (Ok(AgentRequest::Await { service, probation }), Some(checked)) => Ok(json!(
                 self.await_service(checked, &service, probation).await?
             )),
-            (Ok(Request::Remove { service }), Some(_)) => {
+            (Ok(AgentRequest::Remove { service }), Some(_)) => {
                 Ok(json!(self.service(&service).remove().await?))
             }
             _ => bail!("weave has another version there than here. Install the same on both."),
@@ -321,7 +326,7 @@ impl Agent<'_> {
         files.preview(&stage).map_err(cannot_change(&stage))?;
         enter(&stage)?;
 
-        let preview = Preview {
+        let preview = ProjectPreview {
             stage: &stage,
             directory: &directory,
         };
@@ -391,9 +396,9 @@ impl Agent<'_> {
         probation: Duration,
     ) -> Result<BTreeSet<String>, Failure> {
         let goal = if checked.inspection.project.awaits_completion_of(name) {
-            Goal::Completed
+            ServiceGoal::Completed
         } else {
-            Goal::Ready
+            ServiceGoal::Ready
         };
         let probation = if self.fresh.contains(name) {
             probation
@@ -406,13 +411,13 @@ impl Agent<'_> {
 }
 
 /// Temporary directory that looks like the project's after a deployment.
-struct Preview<'a> {
+struct ProjectPreview<'a> {
     stage: &'a Path,
     /// The project's real directory.
     directory: &'a Path,
 }
 
-impl Preview<'_> {
+impl ProjectPreview<'_> {
     fn with_real_paths(&self, text: &str) -> String {
         text.replace(
             &*self.stage.to_string_lossy(),
@@ -450,7 +455,7 @@ impl Preview<'_> {
             host: Some(deployment.host.clone()),
             new_volumes: deployment.new_volumes.clone(),
         };
-        let inspection = Inspection::new(selection, request.clone(), env).await?;
+        let inspection = ProjectInspection::new(selection, request.clone(), env).await?;
         if !inspection.networks.preparations.is_empty() {
             bail!(
                 "An external network is not on weave. Run this there, as root:\n  {}",
@@ -461,7 +466,8 @@ impl Preview<'_> {
         let placed = match inspection.read_placed().await {
             Ok(placed) => placed,
             Err(failure) => {
-                // Compose reveals the path of an `env_file` only in the error about a missing one, so search that error.
+                // Compose reveals the path of an `env_file` only in the error about a missing one,
+                // so search that error.
                 let mut missed = upload.untracked.clone().unwrap_or_default();
                 missed.retain(|path| {
                     failure
@@ -522,7 +528,8 @@ impl Preview<'_> {
         }
     }
 
-    /// Returns what a service mounts from the project, apart from directories that it may fill itself.
+    /// Returns what a service mounts from the project, apart from directories that it may fill
+    /// itself.
     fn needed_files(&self, project: &Project, service: &str, upload: &Upload) -> Vec<PathBuf> {
         let mut needed = Vec::new();
 
@@ -542,7 +549,8 @@ impl Preview<'_> {
         needed
     }
 
-    /// Fails if the host lacks one of these files, which the deploying machine has but doesn't copy.
+    /// Fails if the host lacks one of these files, which the deploying machine has but doesn't
+    /// copy.
     fn check_present(&self, mut paths: BTreeSet<PathBuf>, deployment: &Deployment) -> Outcome {
         paths.retain(|path| {
             sync::is_untracked(&deployment.upload, path) && !self.stage.join(path).exists()
@@ -563,11 +571,11 @@ impl Preview<'_> {
         );
     }
 
-    /// Without Git, a writable directory may hold the data of a local run. That must not mix with a host's data, or spread to
-    /// the hosts of other services.
+    /// Without Git, a writable directory may hold the data of a local run. That must not mix with a
+    /// host's data, or spread to the hosts of other services.
     fn leave_out_data(
         &self,
-        inspection: &Inspection,
+        inspection: &ProjectInspection,
         files: &mut FileChanges,
         manifest: &Manifest,
     ) {
@@ -604,12 +612,12 @@ impl Preview<'_> {
 
     async fn plan(
         &self,
-        inspection: &Inspection,
+        inspection: &ProjectInspection,
         files: &FileChanges,
         inputs: &BTreeMap<String, ServiceInputs>,
         state: &DeployedState,
     ) -> Result<HostPlan, Failure> {
-        let Inspection {
+        let ProjectInspection {
             project, placement, ..
         } = inspection;
         let mut plan = HostPlan {
@@ -647,9 +655,9 @@ impl Preview<'_> {
                         .get(name)
                         .is_some_and(|service| !service.has_static_address());
                 let departure = if can_overlap {
-                    Departure::Last
+                    RemovalTime::Last
                 } else {
-                    Departure::First
+                    RemovalTime::First
                 };
 
                 plan.leaving.insert(name.clone(), departure);
@@ -681,7 +689,7 @@ impl Preview<'_> {
         }
 
         for (name, service) in &project.services {
-            let relations = Relations {
+            let relations = ServiceRelations {
                 depends_on: service.depends_on.keys().cloned().collect(),
                 clients: project.possible_clients_of(name),
             };

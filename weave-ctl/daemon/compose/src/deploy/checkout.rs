@@ -1,4 +1,5 @@
-//! The deploying machine's copy of the project. That machine has no Compose, so this reads only the name and `x-weave.hosts`.
+//! The deploying machine's copy of the project. That machine has no Compose, so this reads only the
+//! name and `x-weave.hosts`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -14,10 +15,10 @@ use weave_client::output::note;
 
 use super::agent;
 use super::protocol::{Upload, UploadedFile};
-use crate::files::{self, Files, LIST, relative_to};
+use crate::files::{self, ComposeFiles, LIST, relative_to};
 use crate::host_map::{self, HostMap};
 use crate::project::quoted;
-use crate::{Failure, Selection, dotenv, read_project_file, saved};
+use crate::{Failure, ProjectSelection, dotenv, read_project_file, saved};
 
 /// Maximum size of all files together, in bytes.
 const MAX_UPLOAD: u64 = 128 << 20;
@@ -28,7 +29,7 @@ pub(super) struct Checkout {
     pub hosts: HostMap,
     root: PathBuf,
     sources: Vec<PathBuf>,
-    selection: Selection,
+    selection: ProjectSelection,
 }
 
 #[derive(Deserialize)]
@@ -37,8 +38,8 @@ struct NamedDocument {
 }
 
 impl Checkout {
-    pub fn find(selection: &Selection) -> Result<Self, Failure> {
-        let sources = Files::find(selection)?.sources;
+    pub fn find(selection: &ProjectSelection) -> Result<Self, Failure> {
+        let sources = ComposeFiles::find(selection)?.sources;
 
         let Some(hosts) = HostMap::find(&sources)? else {
             bail!(
@@ -61,11 +62,11 @@ impl Checkout {
     }
 
     /// Returns the options that select the project from its directory on a host.
-    pub fn remote_selection(&self) -> Result<Selection, Failure> {
+    pub fn remote_selection(&self) -> Result<ProjectSelection, Failure> {
         let names_files = !self.selection.files.is_empty() || std::env::var_os(LIST).is_some();
         let files = if names_files { &self.sources[..] } else { &[] };
 
-        Ok(Selection {
+        Ok(ProjectSelection {
             files: self.relative_paths(files)?,
             name: Some(self.name.clone()),
             directory: self.selection.directory.as_ref().map(|_| ".".into()),
@@ -147,7 +148,8 @@ impl Checkout {
         Ok(upload)
     }
 
-    /// Names the files that Git neither tracks nor ignores, as the user has probably forgotten to add them.
+    /// Names the files that Git neither tracks nor ignores, as the user has probably forgotten to
+    /// add them.
     fn warn_of_new_files(&self, definitions: &BTreeSet<PathBuf>) {
         const MAX_SHOWN: usize = 5;
 
@@ -179,7 +181,8 @@ impl Checkout {
         }
     }
 
-    /// Returns `None` for what is not copied. A link counts as the file that it leads to, unless that is outside the project.
+    /// Returns `None` for what is not copied. A link counts as the file that it leads to, unless
+    /// that is outside the project.
     fn regular_file(&self, path: &Path) -> Option<(PathBuf, fs::Metadata)> {
         let given = self.root.join(path);
         if given.symlink_metadata().is_err() || files::is_generated(&given) {
@@ -220,7 +223,8 @@ impl Checkout {
     }
 }
 
-/// Collects all files below `directory`, which is relative to `root`. Unreadable directories are taken for a container's data, and skipped.
+/// Collects all files below `directory`, which is relative to `root`. Unreadable directories are
+/// taken for a container's data, and skipped.
 fn list_files(root: &Path, directory: &Path, found: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(root.join(directory))
         .into_iter()
@@ -237,8 +241,9 @@ fn list_files(root: &Path, directory: &Path, found: &mut BTreeSet<PathBuf>) {
     }
 }
 
-/// Finds the name by Compose's rules: the option, the variable, the last file's `name`, or the directory.
-fn project_name(selection: &Selection, sources: &[PathBuf]) -> Result<String, Failure> {
+/// Finds the name by Compose's rules: the option, the variable, the last file's `name`, or the
+/// directory.
+fn project_name(selection: &ProjectSelection, sources: &[PathBuf]) -> Result<String, Failure> {
     let in_files = sources.iter().rev().find_map(|file| {
         let document: NamedDocument =
             serde_saphyr::from_str(&read_project_file(file).ok()?).ok()?;

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use weave_client::output::note;
 use weave_client::shell;
 
-use super::protocol::{HEARTBEAT_INTERVAL, RESPONSE_PREFIX, Request, Response};
+use super::protocol::{AgentRequest, HEARTBEAT_INTERVAL, RESPONSE_PREFIX, Response};
 use crate::Failure;
 use crate::host_map::short_name;
 
@@ -20,17 +20,18 @@ const NOT_FOUND: i32 = 127;
 
 /// Whether a remote command gets a terminal.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Terminal {
+pub(super) enum TerminalMode {
     Allocate,
     Without,
 }
 
-/// Returns the command that runs the agent for a project on a host. With `arguments`, the agent runs Compose once.
+/// Returns the command that runs the agent for a project on a host. With `arguments`, the agent
+/// runs Compose once.
 pub(super) fn agent_command(
     host: &str,
     project: &str,
     arguments: &[String],
-    terminal: Terminal,
+    terminal: TerminalMode,
 ) -> Command {
     let mut words = vec!["compose", "agent", project, "--"];
     words.extend(arguments.iter().map(String::as_str));
@@ -44,7 +45,7 @@ pub(super) fn agent_command(
     }
 
     let mut command = Command::new("ssh");
-    command.arg(if terminal == Terminal::Allocate {
+    command.arg(if terminal == TerminalMode::Allocate {
         "-qt"
     } else {
         "-T"
@@ -57,7 +58,9 @@ pub(super) fn agent_command(
     command
 }
 
-/// Returns whether `host` is this machine's full or short hostname. A destination with a user or another domain may be a different machine with the same short name, so it is reached through `ssh`.
+/// Returns whether `host` is this machine's full or short hostname. A destination with a user or
+/// another domain may be a different machine with the same short name, so it is reached through
+/// `ssh`.
 fn is_this_machine(host: &str) -> bool {
     let hostname = nix::unistd::gethostname().unwrap_or_default();
     let hostname = hostname.to_string_lossy();
@@ -69,7 +72,8 @@ pub(super) fn cannot_start(error: std::io::Error) -> Failure {
     failure!("Cannot run ssh: {error}. Install OpenSSH's client.")
 }
 
-/// Returns what an exit status says about the connection to a host; `None` if it is that of the command.
+/// Returns what an exit status says about the connection to a host; `None` if it is that of the
+/// command.
 pub(super) fn connection_failure(host: &str, status: Option<i32>) -> Option<Failure> {
     match status {
         Some(SSH_FAILED) | None => Some(failure!(
@@ -80,16 +84,16 @@ pub(super) fn connection_failure(host: &str, status: Option<i32>) -> Option<Fail
 }
 
 /// Agent on one host. It ends when this is dropped.
-pub(super) struct Connection {
+pub(super) struct AgentConnection {
     pub host: String,
     child: Child,
     lines: Sender<String>,
     responses: BufReader<ChildStdout>,
 }
 
-impl Connection {
+impl AgentConnection {
     pub fn open(host: &str, project: &str) -> Result<Self, Failure> {
-        let mut child = agent_command(host, project, &[], Terminal::Without)
+        let mut child = agent_command(host, project, &[], TerminalMode::Without)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -122,8 +126,9 @@ impl Connection {
         })
     }
 
-    /// Sends a request, and waits for its response. Meanwhile Compose's progress appears on standard error.
-    pub fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
+    /// Sends a request, and waits for its response. Meanwhile Compose's progress appears on
+    /// standard error.
+    pub fn call<T: DeserializeOwned>(&mut self, request: &AgentRequest) -> Result<T, Failure> {
         // A failed send can be ignored: if the connection has ended, the read below fails too.
         let _ = self
             .lines

@@ -7,10 +7,10 @@ use std::thread;
 use weave_client::output::{note, try_out};
 
 use super::checkout::Checkout;
-use super::connection::{Terminal, agent_command, cannot_start, connection_failure};
+use super::connection::{TerminalMode, agent_command, cannot_start, connection_failure};
 use crate::host_map::{HostMap, short_name};
 use crate::project::{join, quoted};
-use crate::{Failure, Outcome, Selection};
+use crate::{Failure, Outcome, ProjectSelection};
 
 /// Options of the forwarded commands whose value is the next argument.
 const OPTIONS_WITH_VALUE: [&str; 29] = [
@@ -48,8 +48,9 @@ const OPTIONS_WITH_VALUE: [&str; 29] = [
 /// Runs `docker compose COMMAND ARGUMENTS…` on the hosts of the services that it names, or on all.
 ///
 /// # Errors
-/// If a host cannot be reached, or with Compose's own exit status. The other hosts still get the command.
-pub fn forward(selection: &Selection, command: &str, arguments: &[String]) -> Outcome {
+/// If a host cannot be reached, or with Compose's own exit status. The other hosts still get the
+/// command.
+pub fn forward(selection: &ProjectSelection, command: &str, arguments: &[String]) -> Outcome {
     let checkout = Checkout::find(selection)?;
     let calls = route(&checkout.hosts, command, arguments)?;
 
@@ -65,13 +66,14 @@ pub fn forward(selection: &Selection, command: &str, arguments: &[String]) -> Ou
 
 /// Command for one host.
 #[derive(Debug, PartialEq, Eq)]
-struct Call {
+struct HostCommand {
     host: String,
     /// Compose's command, and its arguments.
     words: Vec<String>,
 }
 
-/// Returns whether a command goes to all hosts. After an edit of `x-weave.hosts`, a service still runs where it was.
+/// Returns whether a command goes to all hosts. After an edit of `x-weave.hosts`, a service still
+/// runs where it was.
 pub(super) fn ends_containers(command: &str) -> bool {
     matches!(command, "down" | "stop")
 }
@@ -105,7 +107,11 @@ fn service_positions(command: &str, arguments: &[String]) -> Vec<usize> {
 }
 
 /// Gives each host the command with its own services.
-fn route(hosts: &HostMap, command: &str, arguments: &[String]) -> Result<Vec<Call>, Failure> {
+fn route(
+    hosts: &HostMap,
+    command: &str,
+    arguments: &[String],
+) -> Result<Vec<HostCommand>, Failure> {
     let positions = service_positions(command, arguments);
     let placed = hosts.services(|_| true);
 
@@ -137,7 +143,7 @@ fn route(hosts: &HostMap, command: &str, arguments: &[String]) -> Result<Vec<Cal
 
         if is_concerned {
             let host = host.clone();
-            calls.push(Call { host, words });
+            calls.push(HostCommand { host, words });
         }
     }
 
@@ -175,12 +181,12 @@ fn report(outcomes: impl Iterator<Item = Outcome>) -> Outcome {
     result
 }
 
-fn run_interactively(project: &str, call: &Call) -> Outcome {
+fn run_interactively(project: &str, call: &HostCommand) -> Outcome {
     let has_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
     let terminal = if has_terminal {
-        Terminal::Allocate
+        TerminalMode::Allocate
     } else {
-        Terminal::Without
+        TerminalMode::Without
     };
 
     outcome(
@@ -189,16 +195,16 @@ fn run_interactively(project: &str, call: &Call) -> Outcome {
     )
 }
 
-fn run_in_turn(project: &str, calls: &[Call]) -> Outcome {
+fn run_in_turn(project: &str, calls: &[HostCommand]) -> Outcome {
     report(calls.iter().map(|call| {
         note(&format!("{}:", call.host));
 
-        let mut command = agent_command(&call.host, project, &call.words, Terminal::Without);
+        let mut command = agent_command(&call.host, project, &call.words, TerminalMode::Without);
         outcome(&call.host, command.stdin(Stdio::null()).status())
     }))
 }
 
-fn merge_logs(project: &str, calls: &[Call]) -> Outcome {
+fn merge_logs(project: &str, calls: &[HostCommand]) -> Outcome {
     let width = calls
         .iter()
         .map(|call| short_name(&call.host).len())
@@ -221,8 +227,8 @@ fn merge_logs(project: &str, calls: &[Call]) -> Outcome {
 }
 
 /// Prints the logs of one host, with its name in a column of this width.
-fn follow_logs(project: &str, call: &Call, width: usize) -> Outcome {
-    let mut child: Child = agent_command(&call.host, project, &call.words, Terminal::Without)
+fn follow_logs(project: &str, call: &HostCommand, width: usize) -> Outcome {
+    let mut child: Child = agent_command(&call.host, project, &call.words, TerminalMode::Without)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()

@@ -2,39 +2,50 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::protocol::{Departure, HostPlan, Relations, ServiceChange};
+use super::protocol::{HostPlan, RemovalTime, ServiceChange, ServiceRelations};
 use crate::Services;
 use crate::project::join;
 
 /// Change of one service on one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Step {
-    pub action: Action,
+pub(super) struct RolloutStep {
+    pub action: RolloutAction,
     pub service: String,
     /// Position in the list of hosts.
     pub host: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum RolloutAction {
     Start,
     Await,
     Remove,
 }
 
-/// Returns all steps. A service starts after those that it depends on are ready, and on one host at a time. Independent services
-/// start together, as each may need half a minute to pass its first health check.
-pub(super) fn steps(plans: &[HostPlan]) -> Vec<Step> {
-    let mut steps = removals(plans, Departure::First);
+/// Returns all steps. A service starts after those that it depends on are ready, and on one host at
+/// a time. Independent services start together, as each may need half a minute to pass its first
+/// health check.
+pub(super) fn steps(plans: &[HostPlan]) -> Vec<RolloutStep> {
+    let mut steps = removals(plans, RemovalTime::First);
 
     for wave in waves(&relations(plans)) {
         for replica in 0..plans.len() {
-            steps.extend(steps_of_replica(plans, &wave, replica, Action::Start));
-            steps.extend(steps_of_replica(plans, &wave, replica, Action::Await));
+            steps.extend(steps_of_replica(
+                plans,
+                &wave,
+                replica,
+                RolloutAction::Start,
+            ));
+            steps.extend(steps_of_replica(
+                plans,
+                &wave,
+                replica,
+                RolloutAction::Await,
+            ));
         }
     }
 
-    steps.extend(removals(plans, Departure::Last));
+    steps.extend(removals(plans, RemovalTime::Last));
     steps
 }
 
@@ -43,8 +54,8 @@ fn steps_of_replica(
     plans: &[HostPlan],
     services: &Services,
     replica: usize,
-    action: Action,
-) -> Vec<Step> {
+    action: RolloutAction,
+) -> Vec<RolloutStep> {
     let mut steps = Vec::new();
 
     for service in services {
@@ -52,7 +63,7 @@ fn steps_of_replica(
 
         if let Some(host) = hosts.nth(replica) {
             let service = service.clone();
-            steps.push(Step {
+            steps.push(RolloutStep {
                 action,
                 service,
                 host,
@@ -63,7 +74,7 @@ fn steps_of_replica(
     steps
 }
 
-fn removals(plans: &[HostPlan], time: Departure) -> Vec<Step> {
+fn removals(plans: &[HostPlan], time: RemovalTime) -> Vec<RolloutStep> {
     let mut steps = Vec::new();
 
     for (host, plan) in plans.iter().enumerate() {
@@ -72,8 +83,8 @@ fn removals(plans: &[HostPlan], time: Departure) -> Vec<Step> {
             .iter()
             .filter(|(_, departure)| **departure == time)
         {
-            steps.push(Step {
-                action: Action::Remove,
+            steps.push(RolloutStep {
+                action: RolloutAction::Remove,
                 service: service.clone(),
                 host,
             });
@@ -83,15 +94,16 @@ fn removals(plans: &[HostPlan], time: Departure) -> Vec<Step> {
     steps
 }
 
-fn relations(plans: &[HostPlan]) -> BTreeMap<String, Relations> {
+fn relations(plans: &[HostPlan]) -> BTreeMap<String, ServiceRelations> {
     plans
         .iter()
         .flat_map(|plan| plan.relations.clone())
         .collect()
 }
 
-/// Groups services so that each depends only on those of earlier groups. Compose has refused any cycle.
-fn waves(relations: &BTreeMap<String, Relations>) -> Vec<Services> {
+/// Groups services so that each depends only on those of earlier groups. Compose has refused any
+/// cycle.
+fn waves(relations: &BTreeMap<String, ServiceRelations>) -> Vec<Services> {
     let mut waiting: Services = relations.keys().cloned().collect();
     let mut waves = Vec::new();
 
@@ -147,7 +159,8 @@ pub(super) fn describe(plan: &HostPlan) -> String {
     parts.join("; ")
 }
 
-/// Joins messages of the form `HOST: TEXT`. A text that several hosts report appears once, after all their names.
+/// Joins messages of the form `HOST: TEXT`. A text that several hosts report appears once, after
+/// all their names.
 pub(super) fn merge_problems(problems: &[String]) -> String {
     let mut hosts_by_text = BTreeMap::<&str, Vec<&str>>::new();
 
@@ -167,7 +180,7 @@ pub(super) fn merge_problems(problems: &[String]) -> String {
 
 /// What the steps of a deployment have done so far.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct RolloutProgress {
     /// Services that have got new containers, in that order.
     pub started: Vec<String>,
     /// New addresses of each service, on all hosts.
@@ -181,8 +194,9 @@ pub(super) struct StaleClients {
     pub clients: Services,
 }
 
-/// Finds the services that share a network with one that has lost an address, and have run since before that.
-pub(super) fn stale_clients(plans: &[HostPlan], progress: &Progress) -> Vec<StaleClients> {
+/// Finds the services that share a network with one that has lost an address, and have run since
+/// before that.
+pub(super) fn stale_clients(plans: &[HostPlan], progress: &RolloutProgress) -> Vec<StaleClients> {
     let relations = relations(plans);
     let mut found = Vec::new();
 
@@ -239,7 +253,7 @@ mod tests {
             ("db", "", "app edge"),
             ("edge", "app", "db"),
         ] {
-            let relations = Relations {
+            let relations = ServiceRelations {
                 depends_on: names(depends_on),
                 clients: names(clients),
             };
@@ -256,8 +270,8 @@ mod tests {
     fn services_start_after_their_dependencies_and_leave_when_that_is_safe() {
         let mut plans = [host("app edge"), host("app db"), host("")];
         plans[2].leaving = [
-            ("app".into(), Departure::Last),
-            ("db".into(), Departure::First),
+            ("app".into(), RemovalTime::Last),
+            ("db".into(), RemovalTime::First),
         ]
         .into();
 
@@ -281,10 +295,15 @@ mod tests {
             .values_mut()
             .for_each(|service| service.depends_on.clear());
 
-        let actions: Vec<Action> = steps(&plans).iter().map(|step| step.action).collect();
+        let actions: Vec<RolloutAction> = steps(&plans).iter().map(|step| step.action).collect();
         assert_eq!(
             actions,
-            [Action::Start, Action::Start, Action::Await, Action::Await]
+            [
+                RolloutAction::Start,
+                RolloutAction::Start,
+                RolloutAction::Await,
+                RolloutAction::Await
+            ]
         );
     }
 
@@ -293,7 +312,7 @@ mod tests {
         let mut plans = [host("app db edge")];
         plans[0].addresses.insert("app".into(), names("old"));
 
-        let mut progress = Progress {
+        let mut progress = RolloutProgress {
             started: vec!["app".into()],
             addresses: ["app", "db", "edge"]
                 .map(|name| (name.into(), names("new")))

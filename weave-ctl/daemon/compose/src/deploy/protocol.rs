@@ -1,6 +1,8 @@
-//! Messages between `weave compose up` and the agent on a host. Each is one line of JSON, and each request gets one response.
+//! Messages between `weave compose up` and the agent on a host. Each is one line of JSON, and each
+//! request gets one response.
 //!
-//! The client also sends an empty line every [`HEARTBEAT_INTERVAL`], so an agent notices a dead connection and releases its lock.
+//! The client also sends an empty line every [`HEARTBEAT_INTERVAL`], so an agent notices a dead
+//! connection and releases its lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -8,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Selection, Services};
+use crate::{ProjectSelection, Services};
 
 /// Version of these messages. Both ends must have the same.
 pub(super) const VERSION: u32 = 1;
@@ -18,19 +20,21 @@ pub(super) const RESPONSE_PREFIX: &str = "weave-agent: ";
 
 /// Step of a deployment. The first two change nothing.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(super) enum AgentRequest {
     /// Waits until no other command works on the project. The response is `()`.
     Lock { version: u32 },
     /// Tries the project in a temporary directory. The response is a [`HostPlan`].
     Check(Box<Deployment>),
-    /// Removes the networks that are no longer needed, or have other settings. The response is `()`.
+    /// Removes the networks that are no longer needed, or have other settings. The response is
+    /// `()`.
     RemoveNetworks,
     /// Copies the files, and does what `weave compose setup` does. The response is `()`.
     Install,
-    /// Brings a service's containers up to date. The response says whether any is new, or was not running.
+    /// Brings a service's containers up to date. The response says whether any is new, or was not
+    /// running.
     Start { service: String },
-    /// Waits until a started service is ready. A new container must then last for `probation`. The response is the set of
-    /// its addresses.
+    /// Waits until a started service is ready. A new container must then last for `probation`. The
+    /// response is the set of its addresses.
     Await {
         service: String,
         probation: Duration,
@@ -48,7 +52,7 @@ pub(super) struct Deployment {
     /// The host's line in `x-weave.hosts`.
     pub host: String,
     /// Options that select the project from its directory.
-    pub selection: Selection,
+    pub selection: ProjectSelection,
     pub new_volumes: Services,
     pub upload: Upload,
 }
@@ -77,16 +81,17 @@ pub(super) struct HostPlan {
     pub directory: PathBuf,
     /// Number of files that will be written or deleted.
     pub changed_files: usize,
-    /// Whether a network has to be removed, which must be done on all hosts before one of them can create it anew.
+    /// Whether a network has to be removed, which must be done on all hosts before one of them can
+    /// create it anew.
     pub has_outdated_networks: bool,
     /// Services that will run on the host.
     pub services: BTreeMap<String, ServiceChange>,
     /// Services that have containers, but no longer belong on the host.
-    pub leaving: BTreeMap<String, Departure>,
+    pub leaving: BTreeMap<String, RemovalTime>,
     /// Present addresses of each service's containers.
     pub addresses: BTreeMap<String, BTreeSet<String>>,
     /// All services of the project, wherever they run.
-    pub relations: BTreeMap<String, Relations>,
+    pub relations: BTreeMap<String, ServiceRelations>,
     pub warnings: Vec<String>,
 }
 
@@ -100,7 +105,7 @@ pub(super) enum ServiceChange {
 
 /// Time at which a service leaves a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Departure {
+pub(super) enum RemovalTime {
     /// Before anything starts, because the service has data or a static address.
     First,
     /// After everything has started, so that clients always find a replica.
@@ -108,7 +113,7 @@ pub(super) enum Departure {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Relations {
+pub(super) struct ServiceRelations {
     pub depends_on: Services,
     /// Services that may connect to this one.
     pub clients: Services,

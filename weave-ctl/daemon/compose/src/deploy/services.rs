@@ -14,7 +14,8 @@ use crate::{Failure, Outcome};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time after which the user is told what a deployment waits for.
 const NOTICE_AFTER: Duration = Duration::from_secs(2);
-/// Time for which a container without a health check must have run, in seconds. Most wrong settings end it sooner.
+/// Time for which a container without a health check must have run, in seconds. Most wrong settings
+/// end it sooner.
 const MIN_UPTIME: f64 = 1.0;
 
 /// Service on this host.
@@ -25,7 +26,7 @@ pub(super) struct LocalService<'a> {
 
 /// State in which the services that depend on a service expect it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Goal {
+pub(super) enum ServiceGoal {
     /// Running, and healthy if it has a health check.
     Ready,
     /// Ended with status 0, like a migration.
@@ -33,7 +34,8 @@ pub(super) enum Goal {
 }
 
 impl LocalService<'_> {
-    /// Runs a command of Compose that starts the service. Returns whether any container is new, or was not running.
+    /// Runs a command of Compose that starts the service. Returns whether any container is new, or
+    /// was not running.
     pub async fn start(&self, command: &[String]) -> Result<bool, Failure> {
         let mut before = self.containers().await?;
         before.retain(|container| container.state.is_running());
@@ -46,15 +48,16 @@ impl LocalService<'_> {
             .any(|new| before.iter().all(|old| old.id != new.id)))
     }
 
-    /// Waits for the goal, and then watches the containers for `probation`. Returns their addresses.
+    /// Waits for the goal, and then watches the containers for `probation`. Returns their
+    /// addresses.
     pub async fn await_goal(
         &self,
-        goal: Goal,
+        goal: ServiceGoal,
         probation: Duration,
     ) -> Result<BTreeSet<String>, Failure> {
         let containers = self.wait_for(goal).await?;
 
-        if goal == Goal::Ready {
+        if goal == ServiceGoal::Ready {
             tokio::time::sleep(probation).await;
             self.check_no_restart(&containers, &self.wait_for(goal).await?)?;
         }
@@ -62,7 +65,7 @@ impl LocalService<'_> {
         Ok(addresses(&containers))
     }
 
-    async fn wait_for(&self, goal: Goal) -> Result<Vec<ServiceContainer>, Failure> {
+    async fn wait_for(&self, goal: ServiceGoal) -> Result<Vec<ServiceContainer>, Failure> {
         let mut notice_at = Some(Instant::now() + NOTICE_AFTER);
 
         loop {
@@ -110,13 +113,17 @@ impl LocalService<'_> {
     }
 
     /// Fails if the container will not reach the goal.
-    fn has_reached(&self, container: &ServiceContainer, goal: Goal) -> Result<bool, Failure> {
+    fn has_reached(
+        &self,
+        container: &ServiceContainer,
+        goal: ServiceGoal,
+    ) -> Result<bool, Failure> {
         let problem = match container.state {
             ContainerState::Exited(0) => return Ok(true),
             ContainerState::Starting => return Ok(false),
-            ContainerState::Healthy => return Ok(goal == Goal::Ready),
+            ContainerState::Healthy => return Ok(goal == ServiceGoal::Ready),
             ContainerState::Running => {
-                return Ok(goal == Goal::Ready && container.uptime >= MIN_UPTIME);
+                return Ok(goal == ServiceGoal::Ready && container.uptime >= MIN_UPTIME);
             }
             ContainerState::Exited(status) => format!("has exited with status {status}"),
             ContainerState::Unhealthy => "is unhealthy".to_owned(),
@@ -127,7 +134,8 @@ impl LocalService<'_> {
         Err(self.failure(container, &problem))
     }
 
-    /// Removes the service's containers, but not their volumes. This calls Docker directly, because Compose may no longer know the service.
+    /// Removes the service's containers, but not their volumes. This calls Docker directly, because
+    /// Compose may no longer know the service.
     pub async fn remove(&self) -> Outcome {
         for container in self.containers().await? {
             for verb in ["stop", "rm"] {
@@ -157,7 +165,8 @@ pub(super) fn addresses(containers: &[ServiceContainer]) -> BTreeSet<String> {
         .collect()
 }
 
-/// Runs a program with its standard output redirected, because the agent's own standard output carries the responses.
+/// Runs a program with its standard output redirected, because the agent's own standard output
+/// carries the responses.
 async fn run(words: &[String], output: Stdio) -> Outcome {
     let Some((program, arguments)) = words.split_first() else {
         return Ok(());

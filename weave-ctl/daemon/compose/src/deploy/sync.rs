@@ -1,7 +1,7 @@
 //! Copies a project into its directory on a host.
 //!
-//! A [`Manifest`] remembers what earlier deployments have put there. Any other content belongs to the host, because a container
-//! or a person has written it. That is never replaced or deleted.
+//! A [`Manifest`] remembers what earlier deployments have put there. Any other content belongs to
+//! the host, because a container or a person has written it. That is never replaced or deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,7 +23,8 @@ pub(super) type Manifest = BTreeMap<PathBuf, ManagedFile>;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ManagedFile {
-    /// Hashes of the contents that count as a deployment's. There are two while the file is being replaced.
+    /// Hashes of the contents that count as a deployment's. There are two while the file is being
+    /// replaced.
     hashes: BTreeSet<String>,
     /// Whether a deployment has created the file. One that was there before is never deleted.
     is_created: bool,
@@ -49,11 +50,12 @@ pub(super) struct FileChanges {
 
 /// What a directory has at a path.
 #[derive(PartialEq, Eq)]
-enum Present {
+enum PathContent {
     Nothing,
     /// Regular file with this hash.
     File(String),
-    /// Anything else, which is never overwritten, because a container can plant a link that leads out of the project.
+    /// Anything else, which is never overwritten, because a container can plant a link that leads
+    /// out of the project.
     Other,
 }
 
@@ -61,25 +63,25 @@ fn hash(content: &[u8]) -> String {
     HEXLOWER.encode(&Sha256::digest(content))
 }
 
-fn present(directory: &Path, path: &Path) -> Present {
+fn present(directory: &Path, path: &Path) -> PathContent {
     let mut parents = path
         .ancestors()
         .skip(1)
         .filter(|parent| !parent.as_os_str().is_empty());
     if parents.any(|parent| directory.join(parent).is_symlink()) {
-        return Present::Other;
+        return PathContent::Other;
     }
 
     let file = directory.join(path);
     match file.symlink_metadata() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Present::Nothing,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => PathContent::Nothing,
         // The user's own override file takes the place of weave's.
-        Ok(_) if files::is_generated(&file) => Present::Nothing,
+        Ok(_) if files::is_generated(&file) => PathContent::Nothing,
         Ok(metadata) if metadata.is_file() => match fs::read(&file) {
-            Ok(content) => Present::File(hash(&dotenv::users_part(content))),
-            Err(_) => Present::Other,
+            Ok(content) => PathContent::File(hash(&dotenv::users_part(content))),
+            Err(_) => PathContent::Other,
         },
-        _ => Present::Other,
+        _ => PathContent::Other,
     }
 }
 
@@ -113,7 +115,7 @@ impl FileChanges {
             if managed.is_created
                 && !upload.files.contains_key(path)
                 && !is_untracked(upload, path)
-                && matches!(present(directory, path), Present::File(hash) if managed.hashes.contains(&hash))
+                && matches!(present(directory, path), PathContent::File(hash) if managed.hashes.contains(&hash))
             {
                 changes.deleted.insert(path.clone());
             }
@@ -127,11 +129,11 @@ impl FileChanges {
         let present = present(&self.directory, path);
 
         let is_replaceable = match &present {
-            Present::Nothing => true,
-            Present::File(old) => {
+            PathContent::Nothing => true,
+            PathContent::File(old) => {
                 *old == hash || managed.is_some_and(|managed| managed.hashes.contains(old))
             }
-            Present::Other => false,
+            PathContent::Other => false,
         };
         if !is_replaceable {
             self.kept.insert(path.to_owned());
@@ -141,8 +143,8 @@ impl FileChanges {
         let file = NewFile {
             mode,
             content,
-            needs_writing: present != Present::File(hash.clone()),
-            is_created: present == Present::Nothing
+            needs_writing: present != PathContent::File(hash.clone()),
+            is_created: present == PathContent::Nothing
                 || managed.is_some_and(|managed| managed.is_created),
             hash,
         };
@@ -178,7 +180,8 @@ impl FileChanges {
             .collect()
     }
 
-    /// Makes the empty directory `stage` look like the project's after these changes. The host's own files become links.
+    /// Makes the empty directory `stage` look like the project's after these changes. The host's
+    /// own files become links.
     pub fn preview(&self, stage: &Path) -> io::Result<()> {
         let mut directories = BTreeSet::from([Path::new("")]);
 
@@ -218,7 +221,8 @@ impl FileChanges {
         manifest
     }
 
-    /// Returns the manifest to store while the changes are applied. It accepts both old and new contents, so it stays valid if they are interrupted.
+    /// Returns the manifest to store while the changes are applied. It accepts both old and new
+    /// contents, so it stays valid if they are interrupted.
     pub fn interim_manifest(&self, old: &Manifest) -> Manifest {
         let mut manifest = old.clone();
 
@@ -254,7 +258,8 @@ pub(super) fn has_created(manifest: &Manifest, paths: &BTreeSet<PathBuf>) -> boo
         .any(|managed| managed.is_created)
 }
 
-/// Returns whether the deploying machine has a file, but Git does not track it. Hosts keep such a file.
+/// Returns whether the deploying machine has a file, but Git does not track it. Hosts keep such a
+/// file.
 pub(super) fn is_untracked(upload: &Upload, path: &Path) -> bool {
     upload
         .untracked

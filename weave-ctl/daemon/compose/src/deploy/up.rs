@@ -6,22 +6,25 @@ use std::time::Duration;
 use weave_client::output::{note, out};
 
 use super::checkout::Checkout;
-use super::connection::Connection;
-use super::plan::{self, Action, Progress, Step};
-use super::protocol::{Deployment, HostPlan, Request, VERSION};
+use super::connection::AgentConnection;
+use super::plan::{self, RolloutAction, RolloutProgress, RolloutStep};
+use super::protocol::{AgentRequest, Deployment, HostPlan, VERSION};
 use crate::project::join;
-use crate::{Failure, Outcome, Selection, Services};
+use crate::{Failure, Outcome, ProjectSelection, Services};
 
-/// Time between two replicas of a service, in which the first proves itself, and clients learn that it is back.
+/// Time between two replicas of a service, in which the first proves itself, and clients learn that
+/// it is back.
 const REPLICA_PAUSE: Duration = Duration::from_secs(5);
 
-/// Checks all hosts of a project, copies it to them, and starts its services. With `is_dry_run`, only shows what would change.
+/// Checks all hosts of a project, copies it to them, and starts its services. With `is_dry_run`,
+/// only shows what would change.
 ///
-/// `new_volumes` are the services that may move or get a replica, although their volumes don't follow.
+/// `new_volumes` are the services that may move or get a replica, although their volumes don't
+/// follow.
 ///
 /// # Errors
 /// The first failure, with what has changed until then. Another call finishes the job.
-pub fn up(selection: &Selection, new_volumes: &Services, is_dry_run: bool) -> Outcome {
+pub fn up(selection: &ProjectSelection, new_volumes: &Services, is_dry_run: bool) -> Outcome {
     let checkout = Checkout::find(selection)?;
 
     let (connections, plans) = check(&checkout, new_volumes)
@@ -37,7 +40,7 @@ pub fn up(selection: &Selection, new_volumes: &Services, is_dry_run: bool) -> Ou
     let mut rollout = Rollout {
         connections,
         installed: BTreeSet::new(),
-        progress: Progress::default(),
+        progress: RolloutProgress::default(),
         changes: Vec::new(),
     };
     if let Err(failure) = rollout.run(&plans) {
@@ -66,7 +69,7 @@ pub fn up(selection: &Selection, new_volumes: &Services, is_dry_run: bool) -> Ou
 fn check(
     checkout: &Checkout,
     new_volumes: &Services,
-) -> Result<(Vec<Connection>, Vec<HostPlan>), Failure> {
+) -> Result<(Vec<AgentConnection>, Vec<HostPlan>), Failure> {
     let selection = checkout.remote_selection()?;
     let upload = checkout.upload()?;
 
@@ -75,8 +78,8 @@ fn check(
     for host in checkout.hosts.0.keys() {
         note(&format!("Connecting to {host}"));
 
-        let mut connection = Connection::open(host, &checkout.name)?;
-        connection.call::<()>(&Request::Lock { version: VERSION })?;
+        let mut connection = AgentConnection::open(host, &checkout.name)?;
+        connection.call::<()>(&AgentRequest::Lock { version: VERSION })?;
         connections.push(connection);
     }
 
@@ -92,7 +95,7 @@ fn check(
             upload: upload.clone(),
         };
 
-        match connection.call::<HostPlan>(&Request::Check(Box::new(deployment))) {
+        match connection.call::<HostPlan>(&AgentRequest::Check(Box::new(deployment))) {
             Ok(plan) => {
                 for warning in &plan.warnings {
                     note(&format!("WARNING: {}: {warning}", connection.host));
@@ -112,10 +115,10 @@ fn check(
 
 /// The part of a deployment that changes the hosts.
 struct Rollout {
-    connections: Vec<Connection>,
+    connections: Vec<AgentConnection>,
     /// Positions of the hosts that have the new files.
     installed: BTreeSet<usize>,
-    progress: Progress,
+    progress: RolloutProgress,
     /// Descriptions of the finished changes.
     changes: Vec<String>,
 }
@@ -124,7 +127,7 @@ impl Rollout {
     fn run(&mut self, plans: &[HostPlan]) -> Outcome {
         for (connection, plan) in self.connections.iter_mut().zip(plans) {
             if plan.has_outdated_networks {
-                connection.call::<()>(&Request::RemoveNetworks)?;
+                connection.call::<()>(&AgentRequest::RemoveNetworks)?;
             }
         }
 
@@ -161,7 +164,7 @@ impl Rollout {
         }
 
         let connection = &mut self.connections[host];
-        connection.call::<()>(&Request::Install)?;
+        connection.call::<()>(&AgentRequest::Install)?;
 
         if plan.changed_files > 0 {
             self.changes
@@ -171,29 +174,29 @@ impl Rollout {
         Ok(())
     }
 
-    fn take(&mut self, step: &Step, probation: Duration) -> Outcome {
+    fn take(&mut self, step: &RolloutStep, probation: Duration) -> Outcome {
         let connection = &mut self.connections[step.host];
         let service = step.service.clone();
         let place = format!("{service} on {}", connection.host);
 
         match step.action {
-            Action::Remove => {
+            RolloutAction::Remove => {
                 note(&format!("Removing {place}"));
-                connection.call::<()>(&Request::Remove { service })?;
+                connection.call::<()>(&AgentRequest::Remove { service })?;
 
                 self.changes.push(format!("removed {place}"));
             }
-            Action::Start => {
+            RolloutAction::Start => {
                 note(&format!("Starting {place}"));
 
-                if connection.call(&Request::Start { service })? {
+                if connection.call(&AgentRequest::Start { service })? {
                     self.progress.started.push(step.service.clone());
                     self.changes.push(format!("started {place}"));
                 }
             }
-            Action::Await => {
+            RolloutAction::Await => {
                 let addresses: BTreeSet<String> =
-                    connection.call(&Request::Await { service, probation })?;
+                    connection.call(&AgentRequest::Await { service, probation })?;
 
                 self.progress
                     .addresses

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
-use weave_mesh::core::Input as MeshInput;
+use weave_mesh::core::MeshInput;
 use weave_mesh::sanitize::STRANGER;
 use weave_transport::ByteStream;
-use weave_transport::udp::Incoming;
+use weave_transport::udp::IncomingUdpStream;
 
-use super::{Event, Shared, both};
-use crate::admission::{Admission, Admitted, Class, Ticket};
+use super::{ConnectionContext, ConnectionTaskEvent, both};
+use crate::admission::{HandshakeAdmission, HandshakePermit, SourceClass, Ticket};
 
 /// Delay after an error of the listening socket.
 const ERROR_DELAY: Duration = Duration::from_millis(50);
@@ -23,34 +23,34 @@ const ERROR_DELAY: Duration = Duration::from_millis(50);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Connection that has not been admitted yet.
-enum Arrival {
+enum IncomingConnection {
     Tcp(TcpStream),
-    Udp(Incoming),
+    Udp(IncomingUdpStream),
 }
 
 /// Waits for a connection of either kind. Cancel-safe.
 async fn next_arrival(
     listener: &TcpListener,
-    udp: Option<&mut mpsc::Receiver<Incoming>>,
-) -> std::io::Result<(Arrival, SocketAddr)> {
+    udp: Option<&mut mpsc::Receiver<IncomingUdpStream>>,
+) -> std::io::Result<(IncomingConnection, SocketAddr)> {
     tokio::select! {
-        accepted = listener.accept() => accepted.map(|(stream, remote)| (Arrival::Tcp(stream), remote)),
+        accepted = listener.accept() => accepted.map(|(stream, remote)| (IncomingConnection::Tcp(stream), remote)),
         Some(incoming) = async move { udp?.recv().await } => {
             let remote = incoming.remote();
-            Ok((Arrival::Udp(incoming), remote))
+            Ok((IncomingConnection::Udp(incoming), remote))
         }
     }
 }
 
-/// Accepts connections and performs their handshakes. A source that connects too often is disconnected at once. When
-/// too many handshakes are in progress, a new one replaces the oldest.
+/// Accepts connections and performs their handshakes. A source that connects too often is
+/// disconnected at once. When too many handshakes are in progress, a new one replaces the oldest.
 pub(super) async fn accept(
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionContext>,
     listener: TcpListener,
-    mut udp: Option<mpsc::Receiver<Incoming>>,
+    mut udp: Option<mpsc::Receiver<IncomingUdpStream>>,
 ) {
     let started = Instant::now();
-    let mut admission = Admission::default();
+    let mut admission = HandshakeAdmission::default();
     let mut logged_at = None::<Instant>;
     let mut handshakes = JoinSet::new();
     let mut active = BTreeMap::<Ticket, AbortHandle>::new();
@@ -68,7 +68,7 @@ pub(super) async fn accept(
             accepted = next_arrival(&listener, udp.as_mut()) => match accepted {
                 Ok((arrival, remote)) => {
                     let source = remote.ip().to_canonical();
-                    let class = if shared.known.contains(source) { Class::Known } else { Class::Unknown };
+                    let class = if shared.known.contains(source) { SourceClass::Known } else { SourceClass::Unknown };
                     let admitted = admission.admit(started.elapsed(), source, class);
                     let evicted = admitted.and_then(|admitted| admitted.evicted);
                     if let Some(ticket) = evicted
@@ -90,10 +90,10 @@ pub(super) async fn accept(
                         );
                     }
 
-                    let Some(Admitted { ticket, .. }) = admitted else { continue };
+                    let Some(HandshakePermit { ticket, .. }) = admitted else { continue };
                     let stream = match arrival {
-                        Arrival::Tcp(stream) => ByteStream::Tcp(stream),
-                        Arrival::Udp(incoming) => ByteStream::Udp(incoming.accept()),
+                        IncomingConnection::Tcp(stream) => ByteStream::Tcp(stream),
+                        IncomingConnection::Udp(incoming) => ByteStream::Udp(incoming.accept()),
                     };
                     active.insert(ticket, handshakes.spawn(Arc::clone(&shared).answer(stream, remote)));
                 }
@@ -107,10 +107,14 @@ pub(super) async fn accept(
     }
 }
 
-impl Shared {
+impl ConnectionContext {
     /// Performs the handshake of an accepted connection.
     #[tracing::instrument(skip_all, fields(address = %remote))]
-    async fn answer(self: Arc<Self>, stream: ByteStream, remote: SocketAddr) -> Event {
+    async fn answer(
+        self: Arc<Self>,
+        stream: ByteStream,
+        remote: SocketAddr,
+    ) -> ConnectionTaskEvent {
         let ours = self.handshake_config_for(&stream, remote);
         let passwords = both(ours.passwords.as_ref());
         let credentials = ours.credentials.as_deref();
@@ -125,7 +129,7 @@ impl Shared {
         )
         .await
         {
-            Ok(done) => Event::Connected(Box::new(done), None, ours.features.conn_id),
+            Ok(done) => ConnectionTaskEvent::Connected(Box::new(done), None, ours.features.conn_id),
             Err(error) => MeshInput::AcceptFailed {
                 remote: weave_transport::canonical(remote),
                 error: self.explain(error).await,

@@ -3,43 +3,48 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use weave_mesh::core::Input as MeshInput;
-use weave_mesh::targets::Effort;
+use weave_mesh::core::MeshInput;
+use weave_mesh::targets::DialEffort;
 use weave_node_handle::peer_names;
 use weave_transport::udp::Endpoint;
 use weave_transport::{ByteStream, HandshakeFailure};
 use weave_types::connection::{ConnectionError, ErrorKind};
 
-use super::{Dialler, Event, Shared, both};
+use super::{ConnectionContext, ConnectionTaskEvent, Dialler, both};
 
 /// Stage at which a dial has failed.
-enum Stage {
+enum DialStage {
     /// There was no TCP connection yet.
     Connect,
     Handshake,
 }
 
 /// Returns the event of a failed dial.
-fn dial_failed(target: SocketAddr, error: ConnectionError, stage: Stage) -> Event {
+fn dial_failed(
+    target: SocketAddr,
+    error: ConnectionError,
+    stage: DialStage,
+) -> ConnectionTaskEvent {
     MeshInput::DialFailed {
         target,
         error,
-        connected: matches!(stage, Stage::Handshake),
+        connected: matches!(stage, DialStage::Handshake),
     }
     .into()
 }
 
-impl Shared {
-    /// Dials a target. `names` are the configured peers at this address, as the user wrote them. Host names are looked up
-    /// first, and an address that none of them has any more is not dialled.
+impl ConnectionContext {
+    /// Dials a target. `names` are the configured peers at this address, as the user wrote them.
+    /// Host names are looked up first, and an address that none of them has any more is not
+    /// dialled.
     #[tracing::instrument(skip_all, fields(address = %target))]
     pub(super) async fn dial(
         self: Arc<Self>,
         target: SocketAddr,
         names: Vec<String>,
-        effort: Effort,
+        effort: DialEffort,
     ) {
-        if effort == Effort::Brief {
+        if effort == DialEffort::Brief {
             // A lookup would cost more than the attempt.
             return self
                 .send(self.connect(target, Dialler::Tcp(effort)).await)
@@ -59,7 +64,9 @@ impl Shared {
         if moved > 0 && moved == names.len() {
             let error =
                 ConnectionError::other(format!("{} has another address now", names.join(", ")));
-            return self.send(dial_failed(target, error, Stage::Connect)).await;
+            return self
+                .send(dial_failed(target, error, DialStage::Connect))
+                .await;
         }
 
         self.send(self.connect(target, Dialler::Tcp(effort)).await)
@@ -74,7 +81,7 @@ impl Shared {
     ) {
         if let Some(endpoint) = &endpoint {
             match self.connect(target, Dialler::Udp(endpoint)).await {
-                Event::Mesh(MeshInput::DialFailed { error, .. }, _) => {
+                ConnectionTaskEvent::Mesh(MeshInput::DialFailed { error, .. }, _) => {
                     tracing::debug!(%error, "dial over UDP failed")
                 }
                 connected => return self.send(connected).await,
@@ -84,9 +91,10 @@ impl Shared {
         self.send(MeshInput::UdpDialFailed { target }).await;
     }
 
-    /// Connects and performs the handshake. A peer that refuses is dialled again with what else it may accept: the password
-    /// while the cluster moves to keys, and the previous password during a change.
-    async fn connect(&self, target: SocketAddr, dialler: Dialler<'_>) -> Event {
+    /// Connects and performs the handshake. A peer that refuses is dialled again with what else it
+    /// may accept: the password while the cluster moves to keys, and the previous password during a
+    /// change.
+    async fn connect(&self, target: SocketAddr, dialler: Dialler<'_>) -> ConnectionTaskEvent {
         let handshake_config = self.handshake_config.borrow().clone();
         let (mut password, mut previous) = both(handshake_config.passwords.as_ref());
         let mut credentials = handshake_config.credentials.as_deref();
@@ -105,7 +113,11 @@ impl Shared {
                         std::io::ErrorKind::ConnectionRefused => ErrorKind::Refused,
                         _ => ErrorKind::Unreachable,
                     };
-                    return dial_failed(target, ConnectionError::new(kind, error), Stage::Connect);
+                    return dial_failed(
+                        target,
+                        ConnectionError::new(kind, error),
+                        DialStage::Connect,
+                    );
                 }
             };
 
@@ -121,13 +133,19 @@ impl Shared {
             )
             .await
             {
-                Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
+                Ok(done) => {
+                    return ConnectionTaskEvent::Connected(
+                        Box::new(done),
+                        Some(target),
+                        ours.conn_id,
+                    );
+                }
                 Err(HandshakeFailure::Password { .. }) if previous.is_some() => {
                     password = previous.take()
                 }
                 Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
                 Err(error) => {
-                    return dial_failed(target, self.explain(error).await, Stage::Handshake);
+                    return dial_failed(target, self.explain(error).await, DialStage::Handshake);
                 }
             }
         }

@@ -11,7 +11,8 @@ use weave_linux::expose::Masquerade;
 /// Maximum wait for an address, after which the caller reports the problem and tries again.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Exposes the addresses that `words`, the content of `WEAVE_EXPOSE_IP`, ask for. A repetition gets the same addresses.
+/// Exposes the addresses that `words`, the content of `WEAVE_EXPOSE_IP`, ask for. A repetition gets
+/// the same addresses.
 pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()> {
     let (wanted, masquerade) = parse(words).context("invalid WEAVE_EXPOSE_IP")?;
     endpoints.control().node.prime().await?;

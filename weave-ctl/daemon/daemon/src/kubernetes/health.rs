@@ -8,33 +8,35 @@ use tokio::time::{Instant, sleep};
 use weave_api::http::Readiness;
 use weave_api_types::State;
 use weave_api_types::policy::TOO_LARGE;
-use weave_compat::http::Status;
-use weave_kube::api::{Api, Subject, cause};
-use weave_node::Detail;
+use weave_compat::http::StatusSource;
+use weave_kube::api::{KubeApi, KubeEventSubject, cause};
+use weave_node::ReportDetail;
 
 /// Interval of the checks until the node has joined.
 const JOIN_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which problems are looked for.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// Time for which a finding must last. Shorter ones are a part of rollouts and of changes of the password.
+/// Time for which a finding must last. Shorter ones are a part of rollouts and of changes of the
+/// password.
 const LASTING: Duration = Duration::from_secs(40);
-/// Findings whose advice is wrong here: Kubernetes knows which nodes are down, and their addresses are reclaimed.
+/// Findings whose advice is wrong here: Kubernetes knows which nodes are down, and their addresses
+/// are reclaimed.
 const NOT_FOR_NODES: [&str; 3] = ["owner-unreachable", "target-unreachable", "peers-lost"];
 /// Interval at which an Event is repeated. Kubernetes forgets it after an hour.
 const REPEAT: Duration = Duration::from_secs(30 * 60);
 /// Maximum number of Events in one check.
 const MAX_EVENTS: usize = 20;
 
-/// Waits until this node reaches another one, or no other one is up. That is asked only once for each start: two nodes that
-/// have lost each other would otherwise take turns in being ready.
+/// Waits until this node reaches another one, or no other one is up. That is asked only once for
+/// each start: two nodes that have lost each other would otherwise take turns in being ready.
 pub(super) async fn wait_joined(
-    api: &Api,
+    api: &KubeApi,
     node: &str,
-    status: &Status,
+    status: &StatusSource,
     readiness: &watch::Sender<Readiness>,
 ) {
     for round in 0u32.. {
-        let report = (status.report)(Detail::Metrics).await;
+        let report = (status.report)(ReportDetail::Metrics).await;
         let mut connections = report.iter().flat_map(|report| &report.router.connections);
         if connections.any(|connection| connection.state == State::Established) {
             return;
@@ -56,13 +58,14 @@ pub(super) async fn wait_joined(
     }
 }
 
-/// Reports problems and warnings of `weave doctor` as Events of the node, and closed pods as Events of these. Runs for ever.
-pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
+/// Reports problems and warnings of `weave doctor` as Events of the node, and closed pods as Events
+/// of these. Runs for ever.
+pub(super) async fn report_events(api: &KubeApi, node: &str, status: &StatusSource) {
     let mut sent = BTreeMap::<_, Instant>::new();
     let mut since = BTreeMap::<_, Instant>::new();
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Ok(report) = (status.report)(Detail::All).await else {
+        let Ok(report) = (status.report)(ReportDetail::All).await else {
             continue;
         };
 
@@ -71,8 +74,11 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
             .iter()
             .flat_map(|policy| &policy.closed)
             .filter_map(|pod| {
-                let subject =
-                    Subject::Pod([pod.namespace.clone(), pod.name.clone(), pod.pod.clone()?]);
+                let subject = KubeEventSubject::Pod([
+                    pod.namespace.clone(),
+                    pod.name.clone(),
+                    pod.pod.clone()?,
+                ]);
                 Some(((subject, "policy-too-large"), TOO_LARGE.to_owned()))
             })
             .collect();
@@ -87,7 +93,7 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
                 .entry(id)
                 .or_insert(earlier.get(id).copied().unwrap_or_else(Instant::now));
             if first.elapsed() >= LASTING && !NOT_FOR_NODES.contains(&id) {
-                events.entry((Subject::Node, id)).or_insert(text);
+                events.entry((KubeEventSubject::Node, id)).or_insert(text);
             }
         }
 

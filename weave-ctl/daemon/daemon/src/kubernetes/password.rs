@@ -4,18 +4,18 @@ use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use weave_api_types::v1::cluster::FinishPassword;
-use weave_kube::api::Api;
-use weave_kube::secret::{Found, SECRET, Shared};
+use weave_kube::api::KubeApi;
+use weave_kube::secret::{ClusterSecret, SECRET, SecretState};
 use weave_mesh::crypto::Password;
 use weave_node_handle::NodeHandle;
 
 use super::{RETRY_DELAY, retry};
 
 /// Copies the password in the operator's own Secret to that of the cluster, whenever it changes.
-pub(super) async fn publish(api: &Api, name: &str) {
+pub(super) async fn publish(api: &KubeApi, name: &str) {
     let mut states = api.watch_secret(name);
     while let Some(state) = states.next().await {
-        let Found::Filled(Shared { password, .. }) = state else {
+        let SecretState::Filled(ClusterSecret { password, .. }) = state else {
             tracing::warn!(
                 secret = name,
                 "the Secret has no password, so new pods of weave cannot start. Create it again"
@@ -23,7 +23,7 @@ pub(super) async fn publish(api: &Api, name: &str) {
             continue;
         };
 
-        let shared = Shared {
+        let shared = ClusterSecret {
             password,
             encrypts: true,
         };
@@ -34,19 +34,19 @@ pub(super) async fn publish(api: &Api, name: &str) {
     }
 }
 
-/// Puts the last content back into the Secret whenever it is emptied, as by `kubectl replace`, or deleted and applied again.
-/// New nodes would otherwise start without a password.
-pub(super) async fn keep_filled(api: &Api) {
+/// Puts the last content back into the Secret whenever it is emptied, as by `kubectl replace`, or
+/// deleted and applied again. New nodes would otherwise start without a password.
+pub(super) async fn keep_filled(api: &KubeApi) {
     let mut states = api.watch_secret(SECRET);
     let mut last = None;
     while let Some(state) = states.next().await {
         match (state, &last) {
-            (Found::Filled(shared), _) => last = Some(shared),
-            (Found::Empty, Some(last)) => {
+            (SecretState::Filled(shared), _) => last = Some(shared),
+            (SecretState::Empty, Some(last)) => {
                 let refill = || api.share(|found| Some(found.unwrap_or(last).clone()));
                 retry("put the password back into its Secret", refill).await;
             }
-            (Found::Missing, Some(_)) => tracing::warn!(
+            (SecretState::Missing, Some(_)) => tracing::warn!(
                 "the Secret {SECRET} was deleted: running nodes keep the password, but new ones cannot join. Apply weave's \
                  manifest or chart again"
             ),
@@ -55,16 +55,17 @@ pub(super) async fn keep_filled(api: &Api) {
     }
 }
 
-/// Uses the password of the cluster instead of `current`. A daemon without one has to start again, which `restart` asks for.
+/// Uses the password of the cluster instead of `current`. A daemon without one has to start again,
+/// which `restart` asks for.
 pub(super) async fn follow(
-    api: &Api,
+    api: &KubeApi,
     node: &NodeHandle,
     current: Option<Password>,
     restart: &mpsc::Sender<Password>,
 ) {
     let mut passwords = api.watch_secret(SECRET).filter_map(|state| {
         std::future::ready(match state {
-            Found::Filled(shared) => Some(shared.password),
+            SecretState::Filled(shared) => Some(shared.password),
             _ => None,
         })
     });

@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::sync::watch;
 use weave_api::http::Readiness;
-use weave_compat::http::Status;
+use weave_compat::http::StatusSource;
 use weave_endpoints::{Endpoints, Runtime};
-use weave_kube::api::Api;
-use weave_linux::firewall::weave_net_rules::Installation;
+use weave_kube::api::KubeApi;
+use weave_linux::firewall::weave_net_rules::WeaveNetInstallation;
 use weave_linux::firewall::weave_npc::NpcRules;
-use weave_node::{Detail, RequestError};
+use weave_node::{ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 
@@ -19,12 +19,13 @@ use super::retry;
 /// Interval between checks whether weave enforces the policies.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Applies the bandwidth annotations of the pods that Weave Net has attached on `node`. New pods get theirs through CNI.
+/// Applies the bandwidth annotations of the pods that Weave Net has attached on `node`. New pods
+/// get theirs through CNI.
 ///
 /// # Errors
 /// If the API server doesn't answer, or the kernel refuses a limit.
 pub(super) async fn limit_inherited_pods(
-    api: &Api,
+    api: &KubeApi,
     node: &str,
     endpoints: &Endpoints,
 ) -> Result<()> {
@@ -45,19 +46,20 @@ pub(super) async fn limit_inherited_pods(
     Ok(())
 }
 
-/// The parts of the daemon that take over network policy from `weave-npc`, without a moment in which none applies.
-pub(super) struct Takeover<'a> {
+/// The parts of the daemon that take over network policy from `weave-npc`, without a moment in
+/// which none applies.
+pub(super) struct NpcTakeover<'a> {
     pub(super) node: &'a NodeHandle,
     pub(super) host: &'a HostHandle,
-    pub(super) status: &'a Status,
+    pub(super) status: &'a StatusSource,
     pub(super) readiness: &'a watch::Sender<Readiness>,
     /// Whether weave has to enforce policies at all (`EXPECT_NPC`).
     pub(super) enforces_policies: bool,
 }
 
-impl Takeover<'_> {
-    /// Waits until weave's rules are in force, if those of `weave-npc` are. Until then the node is not ready, which stops a
-    /// rollout.
+impl NpcTakeover<'_> {
+    /// Waits until weave's rules are in force, if those of `weave-npc` are. Until then the node is
+    /// not ready, which stops a rollout.
     ///
     /// # Errors
     /// If the daemon stops.
@@ -80,14 +82,15 @@ impl Takeover<'_> {
     /// # Errors
     /// If the daemon stops.
     pub(super) async fn remove_old_rules(&self) -> Result<(), RequestError> {
-        // This waits even if no rules of `weave-npc` were seen, because a failure to read them looks the same.
+        // This waits even if no rules of `weave-npc` were seen, because a failure to read them
+        // looks the same.
         while self.enforces_policies && self.obstacle().await?.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
 
         let ns = self.host.netlink().ns();
         let options = &self.host.config().options;
-        let installation = Installation {
+        let installation = WeaveNetInstallation {
             docker_bridge: &options.docker_bridge,
             port: options.port,
             is_kubernetes: true,
@@ -108,9 +111,10 @@ impl Takeover<'_> {
             ));
         }
 
-        // The warnings are ignored, because they are also about other nodes. The report has this node's own result.
+        // The warnings are ignored, because they are also about other nodes. The report has this
+        // node's own result.
         self.node.policies_enforced().await?;
-        let report = (self.status.report)(Detail::Metrics).await?;
+        let report = (self.status.report)(ReportDetail::Metrics).await?;
 
         let failure = report.policy.and_then(|policy| policy.failure);
         Ok(failure.map(|why| format!("weave cannot enforce the policies: {why}")))

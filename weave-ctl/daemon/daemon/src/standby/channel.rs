@@ -1,5 +1,5 @@
-//! Messages between the daemon and the standby process: JSON over a `SOCK_SEQPACKET` socket that only root can open,
-//! each with at most one descriptor.
+//! Messages between the daemon and the standby process: JSON over a `SOCK_SEQPACKET` socket that
+//! only root can open, each with at most one descriptor.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::Shutdown;
@@ -16,7 +16,7 @@ use nix::unistd::Pid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockAddr, Socket, Type};
-use weave_sockets::Key;
+use weave_sockets::SocketKey;
 use weave_types::file_names::STANDBY_SOCKET;
 
 /// Timeout for a client's reads and writes.
@@ -26,8 +26,9 @@ const MAX_MESSAGE: usize = 8192;
 
 /// Message to the standby process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
-    /// A daemon's first message. The answer is a [`Reply::Socket`] for each held socket, then [`Reply::Welcome`].
+pub(super) enum StandbyRequest {
+    /// A daemon's first message. The answer is a [`StandbyReply::Socket`] for each held socket,
+    /// then [`StandbyReply::Welcome`].
     Hello {
         /// Whether another daemon follows if this one crashes.
         is_supervised: bool,
@@ -35,23 +36,23 @@ pub(super) enum Request {
     },
     /// Hold the attached socket. `is_served`: the daemon answers its requests.
     Hold {
-        key: Key,
+        key: SocketKey,
         is_served: bool,
     },
-    Release(Key),
+    Release(SocketKey),
     /// The daemon makes progress.
     Heartbeat,
     /// Whether another daemon follows when this connection ends.
     ExpectRestart(bool),
-    /// Answer with [`Reply::Synced`] once all earlier messages have taken effect.
+    /// Answer with [`StandbyReply::Synced`] once all earlier messages have taken effect.
     Sync,
 }
 
 /// Message from the standby process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Reply {
+pub(super) enum StandbyReply {
     /// The attached socket is held.
-    Socket(Key),
+    Socket(SocketKey),
     /// `is_service`: systemd restarts the standby process when it ends.
     Welcome {
         program: Option<FileId>,
@@ -98,9 +99,9 @@ pub(super) fn listen(run_dir: &Path) -> io::Result<Socket> {
 }
 
 /// Blocking connection.
-pub(super) struct Channel(pub(super) Socket);
+pub(super) struct StandbyChannel(pub(super) Socket);
 
-impl Channel {
+impl StandbyChannel {
     pub(super) fn connect(run_dir: &Path) -> io::Result<Self> {
         let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
@@ -159,7 +160,8 @@ impl Channel {
             for message in received.cmsgs().into_iter().flatten() {
                 if let ControlMessageOwned::ScmRights(descriptors) = message {
                     for descriptor in descriptors {
-                        // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
+                        // SAFETY: the kernel has just created this descriptor, and nothing else
+                        // owns it.
                         socket = Some(unsafe { OwnedFd::from_raw_fd(descriptor) });
                     }
                 }
@@ -173,6 +175,6 @@ impl Channel {
     /// Ends the connection, and waits until the standby process has acted on that.
     pub(super) fn close(self) {
         let _ = self.0.shutdown(Shutdown::Write);
-        while self.receive::<Reply>().is_ok() {}
+        while self.receive::<StandbyReply>().is_ok() {}
     }
 }

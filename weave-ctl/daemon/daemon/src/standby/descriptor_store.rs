@@ -1,25 +1,25 @@
-//! systemd's file descriptor store (sd_notify(3)), in which the sockets survive even if the daemon and the standby
-//! process are killed together. Without systemd, these functions do nothing.
+//! systemd's file descriptor store (sd_notify(3)), in which the sockets survive even if the daemon
+//! and the standby process are killed together. Without systemd, these functions do nothing.
 
 use std::io;
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 
 use data_encoding::BASE64URL_NOPAD;
 use sd_notify::NotifyState;
-use weave_sockets::Key;
+use weave_sockets::SocketKey;
 
 /// Sockets that systemd has passed to this process.
 #[derive(Default)]
-pub(super) struct Passed {
+pub(super) struct PassedSockets {
     /// Those that an earlier standby process has stored.
-    pub(super) stored: Vec<(Key, OwnedFd)>,
+    pub(super) stored: Vec<(SocketKey, OwnedFd)>,
     /// Those of `weave-plugin.socket`.
     pub(super) activated: Vec<OwnedFd>,
 }
 
 /// Takes the passed sockets. Must be called only once.
-pub(super) fn take_passed() -> io::Result<Passed> {
-    let mut passed = Passed::default();
+pub(super) fn take_passed() -> io::Result<PassedSockets> {
+    let mut passed = PassedSockets::default();
     for (descriptor, name) in sd_notify::listen_fds_with_names()? {
         // SAFETY: systemd has opened this descriptor for this process, and nothing else takes it.
         let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
@@ -31,7 +31,7 @@ pub(super) fn take_passed() -> io::Result<Passed> {
     Ok(passed)
 }
 
-pub(super) fn add(key: &Key, socket: &OwnedFd) {
+pub(super) fn add(key: &SocketKey, socket: &OwnedFd) {
     let name = encode(key);
     // systemd would otherwise close a UDP socket when an ICMP error arrives for it.
     let message = [
@@ -44,7 +44,7 @@ pub(super) fn add(key: &Key, socket: &OwnedFd) {
     }
 }
 
-pub(super) fn remove(key: &Key) {
+pub(super) fn remove(key: &SocketKey) {
     if let Err(error) = sd_notify::notify(&[
         NotifyState::FdStoreRemove,
         NotifyState::FdName(&encode(key)),
@@ -54,10 +54,10 @@ pub(super) fn remove(key: &Key) {
 }
 
 /// Returns the name of a socket in the store, which must not contain a colon.
-fn encode(key: &Key) -> String {
+fn encode(key: &SocketKey) -> String {
     BASE64URL_NOPAD.encode(&serde_json::to_vec(key).unwrap_or_default())
 }
 
-fn decode(name: &str) -> Option<Key> {
+fn decode(name: &str) -> Option<SocketKey> {
     serde_json::from_slice(&BASE64URL_NOPAD.decode(name.as_bytes()).ok()?).ok()
 }

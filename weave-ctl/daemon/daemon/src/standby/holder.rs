@@ -1,8 +1,9 @@
 //! The sockets of the standby process, and the tasks that answer on them.
 //!
-//! A socket is *served* while the connected daemon answers on it, and *unserved* otherwise. The time since the last
-//! heartbeat for it decides its [`Duty`]. A heartbeat for a served socket stops the task that answers in the daemon's
-//! place. The sockets that systemd has created stay open when the daemon releases them.
+//! A socket is *served* while the connected daemon answers on it, and *unserved* otherwise. The
+//! time since the last heartbeat for it decides its [`SocketDuty`]. A heartbeat for a served socket
+//! stops the task that answers in the daemon's place. The sockets that systemd has created stay
+//! open when the daemon releases them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,30 +17,31 @@ use nix::sys::stat::fstat;
 use socket2::SockRef;
 use tokio::sync::oneshot;
 use weave_dns_server::fallback;
-use weave_dns_server::host_fallback::{self, Settings};
+use weave_dns_server::host_fallback::{self, HostFallbackSettings};
 use weave_docker::service::standby as docker;
-use weave_sockets::{DnsPart, Key, SocketFile};
+use weave_sockets::{DnsPart, SocketFile, SocketKey};
 use weave_types::paths::Paths;
 
 use super::descriptor_store;
 use super::host_dns::{DnsHandover, keeps_dns_port};
-use super::schedule::{Daemon, Duty, LATE_HEARTBEAT};
+use super::schedule::{DaemonPresence, LATE_HEARTBEAT, SocketDuty};
 
-/// Maximum number of waiting connections that are closed in one step, so that a flood doesn't delay other duties.
+/// Maximum number of waiting connections that are closed in one step, so that a flood doesn't delay
+/// other duties.
 const MAX_REFUSED: usize = 256;
 
 /// Creator of a socket.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Creator {
+pub(super) enum SocketCreator {
     Weave,
     /// `weave-plugin.socket`, which also removes it.
     Systemd,
 }
 
-struct Held {
+struct StandbySocket {
     socket: Arc<OwnedFd>,
     file: Option<SocketFile>,
-    creator: Creator,
+    creator: SocketCreator,
     /// Whether the connected daemon answers on this socket.
     is_served: bool,
     /// Time since the last heartbeat of a daemon that served this socket.
@@ -49,18 +51,18 @@ struct Held {
 }
 
 /// State of the standby process. Its methods must be called inside a tokio runtime.
-pub(super) struct Holder {
-    pub(super) daemon: Daemon,
+pub(super) struct SocketHolder {
+    pub(super) daemon: DaemonPresence,
     pub(super) data_dir: PathBuf,
     run_dir: PathBuf,
-    sockets: BTreeMap<Key, Held>,
+    sockets: BTreeMap<SocketKey, StandbySocket>,
     pub(super) last_heartbeat: Instant,
 }
 
-impl Holder {
+impl SocketHolder {
     pub(super) fn new(paths: &Paths) -> Self {
         Self {
-            daemon: Daemon::EXPECTED,
+            daemon: DaemonPresence::EXPECTED,
             data_dir: paths.data_dir.clone(),
             run_dir: paths.run_dir.clone(),
             sockets: BTreeMap::new(),
@@ -68,7 +70,7 @@ impl Holder {
         }
     }
 
-    pub(super) fn sockets(&self) -> Vec<(Key, Arc<OwnedFd>)> {
+    pub(super) fn sockets(&self) -> Vec<(SocketKey, Arc<OwnedFd>)> {
         self.sockets
             .iter()
             .map(|(key, held)| (key.clone(), Arc::clone(&held.socket)))
@@ -76,7 +78,7 @@ impl Holder {
     }
 
     /// Holds a socket, in place of any other with the same key.
-    pub(super) fn hold(&mut self, key: Key, socket: OwnedFd, creator: Creator) {
+    pub(super) fn hold(&mut self, key: SocketKey, socket: OwnedFd, creator: SocketCreator) {
         let inode = |socket: &OwnedFd| fstat(socket).map(|status| status.st_ino);
         match self.sockets.get(&key) {
             Some(held) if inode(&held.socket) == inode(&socket) => return,
@@ -84,11 +86,11 @@ impl Holder {
             None => {}
         }
 
-        if creator == Creator::Weave {
+        if creator == SocketCreator::Weave {
             descriptor_store::add(&key, &socket);
         }
 
-        let held = Held {
+        let held = StandbySocket {
             socket: Arc::new(socket),
             file: SocketFile::of(&key),
             creator,
@@ -99,7 +101,7 @@ impl Holder {
         self.sockets.insert(key, held);
     }
 
-    pub(super) fn set_served(&mut self, key: &Key, is_served: bool) {
+    pub(super) fn set_served(&mut self, key: &SocketKey, is_served: bool) {
         if let Some(held) = self.sockets.get_mut(key) {
             held.is_served = is_served;
             held.heartbeat();
@@ -107,19 +109,19 @@ impl Holder {
     }
 
     /// Closes a socket that the daemon no longer wants, unless Docker may still call there.
-    pub(super) fn release(&mut self, key: &Key) {
-        if matches!(key, Key::Plugin { .. }) && docker::has_networks(&self.data_dir) {
+    pub(super) fn release(&mut self, key: &SocketKey) {
+        if matches!(key, SocketKey::Plugin { .. }) && docker::has_networks(&self.data_dir) {
             self.set_served(key, false);
         } else {
             self.close(key);
         }
     }
 
-    fn close(&mut self, key: &Key) {
+    fn close(&mut self, key: &SocketKey) {
         if self
             .sockets
             .get(key)
-            .is_none_or(|held| held.creator == Creator::Systemd)
+            .is_none_or(|held| held.creator == SocketCreator::Systemd)
         {
             return;
         }
@@ -155,7 +157,7 @@ impl Holder {
     }
 
     /// Handles the end of the daemon's connection.
-    pub(super) fn disconnect(&mut self, next: Daemon) {
+    pub(super) fn disconnect(&mut self, next: DaemonPresence) {
         self.daemon = next;
         for held in self.sockets.values_mut() {
             held.is_served = false;
@@ -165,18 +167,19 @@ impl Holder {
 
     /// Returns whether neither a daemon, nor Docker, nor a container will need this process again.
     pub(super) fn is_finished(&self) -> bool {
-        self.daemon == Daemon::Stopped
+        self.daemon == DaemonPresence::Stopped
             && !docker::has_networks(&self.data_dir)
             && !keeps_dns_port(&self.run_dir)
     }
 
-    /// Opens the host's DNS sockets if they were lost with an earlier process. The next tick repeats a failed attempt.
-    fn reopen(&mut self, dns: &Settings) {
+    /// Opens the host's DNS sockets if they were lost with an earlier process. The next tick
+    /// repeats a failed attempt.
+    fn reopen(&mut self, dns: &HostFallbackSettings) {
         for key in dns.keys() {
             if !self.sockets.contains_key(&key)
                 && let Ok(socket) = dns.bind(&key)
             {
-                self.hold(key, socket, Creator::Weave);
+                self.hold(key, socket, SocketCreator::Weave);
             }
         }
     }
@@ -200,9 +203,9 @@ impl Holder {
                 None => self.daemon.duty(key, held.unserved),
             };
             match duty {
-                Duty::Hold => held.responder = None,
-                Duty::Answer => held.answer(key, self.daemon, &self.data_dir, dns),
-                Duty::Close => obsolete.push(key.clone()),
+                SocketDuty::Hold => held.responder = None,
+                SocketDuty::Answer => held.answer(key, self.daemon, &self.data_dir, dns),
+                SocketDuty::Close => obsolete.push(key.clone()),
             }
         }
 
@@ -212,7 +215,7 @@ impl Holder {
     }
 }
 
-impl Held {
+impl StandbySocket {
     fn heartbeat(&mut self) {
         if self.is_served {
             self.unserved = Duration::ZERO;
@@ -220,8 +223,14 @@ impl Held {
         }
     }
 
-    fn answer(&mut self, key: &Key, daemon: Daemon, data_dir: &Path, dns: Option<&Settings>) {
-        if dns.is_none() && matches!(key, Key::Tcp(_) | Key::Unix(_)) {
+    fn answer(
+        &mut self,
+        key: &SocketKey,
+        daemon: DaemonPresence,
+        data_dir: &Path,
+        dns: Option<&HostFallbackSettings>,
+    ) {
+        if dns.is_none() && matches!(key, SocketKey::Tcp(_) | SocketKey::Unix(_)) {
             return self.refuse_connections();
         }
         if self
@@ -249,7 +258,8 @@ impl Held {
         });
     }
 
-    /// Closes waiting connections, so that their clients don't hang. All held listeners are non-blocking.
+    /// Closes waiting connections, so that their clients don't hang. All held listeners are
+    /// non-blocking.
     fn refuse_connections(&self) {
         for _ in 0..MAX_REFUSED {
             if SockRef::from(&self.socket).accept().is_err() {
@@ -260,11 +270,11 @@ impl Held {
 }
 
 async fn respond(
-    key: Key,
+    key: SocketKey,
     socket: Arc<OwnedFd>,
-    daemon: Daemon,
+    daemon: DaemonPresence,
     data_dir: PathBuf,
-    dns: Option<Settings>,
+    dns: Option<HostFallbackSettings>,
     stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     let socket = socket.try_clone()?;
@@ -275,13 +285,13 @@ async fn respond(
     }
 
     match key {
-        Key::Plugin { path, has_ipam } => {
+        SocketKey::Plugin { path, has_ipam } => {
             docker::serve(socket.into(), &path, has_ipam, &data_dir, stopped).await
         }
-        Key::Container(_, DnsPart::Udp) => {
+        SocketKey::Container(_, DnsPart::Udp) => {
             fallback::serve_udp(socket.into(), daemon.expected_within(), stopped).await
         }
-        Key::Container(_, DnsPart::Tcp) => {
+        SocketKey::Container(_, DnsPart::Tcp) => {
             fallback::serve_tcp(socket.into(), daemon.expected_within(), stopped).await
         }
         _ => Ok(()),

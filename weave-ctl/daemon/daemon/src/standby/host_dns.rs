@@ -1,14 +1,16 @@
-//! Record of the DNS server at the host's addresses, which containers of the proxy and of `weave dns-args` use.
+//! Record of the DNS server at the host's addresses, which containers of the proxy and of `weave
+//! dns-args` use.
 //!
-//! The daemon writes the record. As long as it exists, the standby process keeps the server's sockets and answers on them
-//! in the daemon's place. It's removed when the daemon is stopped and no running container has that nameserver.
+//! The daemon writes the record. As long as it exists, the standby process keeps the server's
+//! sockets and answers on them in the daemon's place. It's removed when the daemon is stopped and
+//! no running container has that nameserver.
 
 use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use weave_dns_server::host_fallback::Settings;
+use weave_dns_server::host_fallback::HostFallbackSettings;
 use weave_docker::service::standby as docker;
 use weave_types::file;
 
@@ -23,7 +25,7 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct DnsHandover {
     /// Address of the Docker engine.
     pub(crate) docker: String,
-    pub(crate) settings: Settings,
+    pub(crate) settings: HostFallbackSettings,
 }
 
 impl DnsHandover {
@@ -45,14 +47,15 @@ pub fn keeps_dns_port(run_dir: &Path) -> bool {
     DnsHandover::read(run_dir).is_some()
 }
 
-/// Lets the standby process close the host's DNS port like the other ports, even if containers use it.
+/// Lets the standby process close the host's DNS port like the other ports, even if containers use
+/// it.
 pub fn release_dns_port(run_dir: &Path) {
     // The file may not exist.
     let _ = std::fs::remove_file(run_dir.join(FILE_NAME));
 }
 
-/// Describes what Docker's containers lose without weave. Without a record, the engine is `default_engine`, and the containers
-/// of `weave dns-args` aren't found.
+/// Describes what Docker's containers lose without weave. Without a record, the engine is
+/// `default_engine`, and the containers of `weave dns-args` aren't found.
 pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<String> {
     let record = DnsHandover::read(run_dir);
     let record = record.as_ref();
@@ -70,8 +73,8 @@ pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<Strin
     found.unwrap_or_else(|_| vec![unknown.to_owned()])
 }
 
-/// Returns whether a running container has the recorded nameserver. If Docker is too slow to tell, one may have. Blocks,
-/// while another thread drives the runtime.
+/// Returns whether a running container has the recorded nameserver. If Docker is too slow to tell,
+/// one may have. Blocks, while another thread drives the runtime.
 pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {
     let Some(record) = DnsHandover::read(run_dir) else {
         return false;

@@ -1,9 +1,11 @@
-//! The daemon's side of the standby process: a thread that mirrors the table of [`weave_sockets`] to it, passes
-//! heartbeats on, and replaces the process if it ends, hangs, or runs another version.
+//! The daemon's side of the standby process: a thread that mirrors the table of [`weave_sockets`]
+//! to it, passes heartbeats on, and replaces the process if it ends, hangs, or runs another
+//! version.
 //!
-//! The thread is *connected* to a standby process, or waits [`RETRY_INTERVAL`] for its next attempt. Independently,
-//! the daemon is *serving* while a [`Serving`] exists. A socket is reported as served only while the daemon is
-//! serving and has claimed it. A process of another version is upgraded only while the daemon is serving.
+//! The thread is *connected* to a standby process, or waits [`RETRY_INTERVAL`] for its next
+//! attempt. Independently, the daemon is *serving* while a [`ServingGuard`] exists. A socket is
+//! reported as served only while the daemon is serving and has claimed it. A process of another
+//! version is upgraded only while the daemon is serving.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,10 +15,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{oneshot, watch};
-use weave_sockets::Key;
+use weave_sockets::SocketKey;
 use weave_types::paths::Paths;
 
-use super::channel::{Channel, FileId, Reply, Request};
+use super::channel::{FileId, StandbyChannel, StandbyReply, StandbyRequest};
 
 /// Grace period before an unclaimed socket is closed. Some parts start late.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Message to the thread. The thread drops a `done` sender once the standby process has acted.
-enum Event {
+enum MirrorEvent {
     TableChanged,
     Heartbeat,
     StartedServing {
@@ -41,30 +43,31 @@ enum Event {
 
 /// Handle of the thread.
 #[derive(Clone)]
-pub(crate) struct Link {
-    events: Sender<Event>,
+pub(crate) struct StandbyLink {
+    events: Sender<MirrorEvent>,
     failure: watch::Receiver<Option<String>>,
 }
 
 /// While this exists, the standby process leaves the claimed sockets to the daemon.
-pub(crate) struct Serving(Sender<Event>);
+pub(crate) struct ServingGuard(Sender<MirrorEvent>);
 
-impl Drop for Serving {
+impl Drop for ServingGuard {
     fn drop(&mut self) {
-        let _ = self.0.send(Event::StoppedServing);
+        let _ = self.0.send(MirrorEvent::StoppedServing);
     }
 }
 
-impl Link {
-    /// Returns the link, and a blocking function that takes over the sockets of the standby process, or starts one.
-    /// If that function is dropped, the link does nothing, as in a container, which no process can outlive.
+impl StandbyLink {
+    /// Returns the link, and a blocking function that takes over the sockets of the standby
+    /// process, or starts one. If that function is dropped, the link does nothing, as in a
+    /// container, which no process can outlive.
     pub(crate) fn new(
         paths: Paths,
         is_supervised: bool,
     ) -> (Self, impl FnOnce() -> io::Result<()>) {
         let (events, inbox) = mpsc::channel();
         let (failure_sender, failure) = watch::channel(None);
-        let mut mirror = Mirror {
+        let mut mirror = SocketMirror {
             paths,
             is_supervised,
             // The unit that has the watchdog also starts the standby service.
@@ -78,7 +81,7 @@ impl Link {
         let changes = events.clone();
         let connect = move || {
             weave_sockets::enable(mirror.connect(), move || {
-                drop(changes.send(Event::TableChanged))
+                drop(changes.send(MirrorEvent::TableChanged))
             });
             let thread = std::thread::Builder::new().name("standby".to_owned());
             thread.spawn(move || mirror.run(&inbox)).map(drop)
@@ -93,26 +96,26 @@ impl Link {
     }
 
     pub(crate) fn heartbeat(&self) {
-        let _ = self.events.send(Event::Heartbeat);
+        let _ = self.events.send(MirrorEvent::Heartbeat);
     }
 
     /// Waits until the standby process has stopped answering in the daemon's place.
-    pub(crate) async fn start_serving(&self) -> Serving {
-        self.send_and_wait(|done| Event::StartedServing { done })
+    pub(crate) async fn start_serving(&self) -> ServingGuard {
+        self.send_and_wait(|done| MirrorEvent::StartedServing { done })
             .await;
-        Serving(self.events.clone())
+        ServingGuard(self.events.clone())
     }
 
     /// Tells the standby process whether to keep the host's ports for another daemon.
     pub(crate) async fn exit(&self, expects_restart: bool) {
-        self.send_and_wait(|done| Event::Exiting {
+        self.send_and_wait(|done| MirrorEvent::Exiting {
             expects_restart,
             done,
         })
         .await;
     }
 
-    async fn send_and_wait(&self, event: impl FnOnce(oneshot::Sender<()>) -> Event) {
+    async fn send_and_wait(&self, event: impl FnOnce(oneshot::Sender<()>) -> MirrorEvent) {
         let (done, acted) = oneshot::channel();
         let _ = self.events.send(event(done));
         let _ = tokio::time::timeout(WAIT_TIMEOUT, acted).await;
@@ -120,21 +123,22 @@ impl Link {
 }
 
 /// State of the thread.
-struct Mirror {
+struct SocketMirror {
     paths: Paths,
     is_supervised: bool,
-    /// Whether systemd starts the standby process. Only that one has the sockets of `weave-plugin.socket`.
+    /// Whether systemd starts the standby process. Only that one has the sockets of
+    /// `weave-plugin.socket`.
     is_service: bool,
-    connection: Option<Connection>,
+    connection: Option<StandbyConnection>,
     serving_since: Option<Instant>,
     next_attempt: Instant,
     failure: watch::Sender<Option<String>>,
 }
 
-struct Connection {
-    channel: Channel,
+struct StandbyConnection {
+    channel: StandbyChannel,
     /// Sockets that the standby process holds.
-    mirrored: BTreeMap<Key, Mirrored>,
+    mirrored: BTreeMap<SocketKey, MirroredSocket>,
     /// Whether nothing has happened since `mirrored` was compared with the table.
     is_current: bool,
     /// Whether it runs another program than this daemon, as after an upgrade.
@@ -142,30 +146,30 @@ struct Connection {
 }
 
 #[derive(Default)]
-struct Mirrored {
+struct MirroredSocket {
     socket: Weak<OwnedFd>,
     is_served: bool,
 }
 
-impl Mirror {
-    fn run(mut self, inbox: &Receiver<Event>) {
+impl SocketMirror {
+    fn run(mut self, inbox: &Receiver<MirrorEvent>) {
         while let Ok(first) = inbox.recv() {
             let mut has_heartbeat = false;
             let mut waiters = Vec::new();
 
             for event in std::iter::once(first).chain(inbox.try_iter()) {
                 if let Some(connection) = &mut self.connection {
-                    connection.is_current &= matches!(event, Event::Heartbeat);
+                    connection.is_current &= matches!(event, MirrorEvent::Heartbeat);
                 }
                 match event {
-                    Event::TableChanged => {}
-                    Event::Heartbeat => has_heartbeat = true,
-                    Event::StartedServing { done } => {
+                    MirrorEvent::TableChanged => {}
+                    MirrorEvent::Heartbeat => has_heartbeat = true,
+                    MirrorEvent::StartedServing { done } => {
                         self.serving_since = Some(Instant::now());
                         waiters.push(done);
                     }
-                    Event::StoppedServing => self.serving_since = None,
-                    Event::Exiting {
+                    MirrorEvent::StoppedServing => self.serving_since = None,
+                    MirrorEvent::Exiting {
                         expects_restart,
                         done,
                     } => {
@@ -185,9 +189,10 @@ impl Mirror {
             .serving_since
             .is_some_and(|since| since.elapsed() >= CLAIM_TIMEOUT)
         {
-            // A container's sockets can be claimed only when Docker answers, so its adapter releases them itself.
+            // A container's sockets can be claimed only when Docker answers, so its adapter
+            // releases them itself.
             weave_sockets::release(|key, unclaimed| {
-                unclaimed >= CLAIM_TIMEOUT && !matches!(key, Key::Container(..))
+                unclaimed >= CLAIM_TIMEOUT && !matches!(key, SocketKey::Container(..))
             });
         }
     }
@@ -226,13 +231,13 @@ impl Mirror {
     }
 
     /// Connects to the running standby process, or to a new one.
-    fn open_channel(&self) -> io::Result<Channel> {
+    fn open_channel(&self) -> io::Result<StandbyChannel> {
         super::wait_for_start(&self.paths.run_dir, || !self.is_service)
             .or_else(|_| super::start(&self.paths))
     }
 
     /// Greets the standby process, or its successor if it doesn't answer. Returns its sockets.
-    fn connect(&mut self) -> Vec<(Key, OwnedFd)> {
+    fn connect(&mut self) -> Vec<(SocketKey, OwnedFd)> {
         match self.greet().or_else(|_| self.greet()) {
             Ok((connection, sockets)) => {
                 self.connection = Some(connection);
@@ -254,8 +259,8 @@ impl Mirror {
         }
     }
 
-    fn greet(&mut self) -> io::Result<(Connection, Vec<(Key, OwnedFd)>)> {
-        let mut connection = Connection {
+    fn greet(&mut self) -> io::Result<(StandbyConnection, Vec<(SocketKey, OwnedFd)>)> {
+        let mut connection = StandbyConnection {
             channel: self.open_channel()?,
             mirrored: BTreeMap::new(),
             is_current: false,
@@ -271,8 +276,11 @@ impl Mirror {
         }
     }
 
-    fn fetch_sockets(&mut self, connection: &mut Connection) -> io::Result<Vec<(Key, OwnedFd)>> {
-        let hello = Request::Hello {
+    fn fetch_sockets(
+        &mut self,
+        connection: &mut StandbyConnection,
+    ) -> io::Result<Vec<(SocketKey, OwnedFd)>> {
+        let hello = StandbyRequest::Hello {
             is_supervised: self.is_supervised,
             data_dir: self.paths.data_dir.clone(),
         };
@@ -281,12 +289,14 @@ impl Mirror {
         let mut sockets = Vec::new();
         loop {
             match connection.channel.receive()? {
-                (Reply::Socket(key), socket) => {
-                    connection.mirrored.insert(key.clone(), Mirrored::default());
+                (StandbyReply::Socket(key), socket) => {
+                    connection
+                        .mirrored
+                        .insert(key.clone(), MirroredSocket::default());
                     sockets.extend(socket.map(|socket| (key, socket)));
                 }
                 (
-                    Reply::Welcome {
+                    StandbyReply::Welcome {
                         program,
                         is_service,
                     },
@@ -296,7 +306,7 @@ impl Mirror {
                     self.is_service = is_service;
                     return Ok(sockets);
                 }
-                (Reply::Synced, _) => return Err(io::ErrorKind::InvalidData.into()),
+                (StandbyReply::Synced, _) => return Err(io::ErrorKind::InvalidData.into()),
             }
         }
     }
@@ -306,31 +316,32 @@ impl Mirror {
             let _ = connection.send_changes(self.serving_since.is_some());
             let _ = connection
                 .channel
-                .send(&Request::ExpectRestart(expects_restart), None);
+                .send(&StandbyRequest::ExpectRestart(expects_restart), None);
             connection.channel.close();
         }
     }
 }
 
-/// Ends a standby process while it's still connected. It would otherwise clean up as if the daemon had gone.
-fn terminate(channel: Channel) {
+/// Ends a standby process while it's still connected. It would otherwise clean up as if the daemon
+/// had gone.
+fn terminate(channel: StandbyChannel) {
     if let Some(pid) = channel.peer() {
         super::STANDBY.terminate(pid.as_raw());
     }
 }
 
-impl Connection {
+impl StandbyConnection {
     fn update(&mut self, is_serving: bool, has_heartbeat: bool) -> io::Result<()> {
         if !self.is_current {
             self.send_changes(is_serving)?;
             self.is_current = true;
         }
         if has_heartbeat {
-            self.channel.send(&Request::Heartbeat, None)?;
+            self.channel.send(&StandbyRequest::Heartbeat, None)?;
         }
 
-        self.channel.send(&Request::Sync, None)?;
-        self.channel.receive::<Reply>().map(drop)
+        self.channel.send(&StandbyRequest::Sync, None)?;
+        self.channel.receive::<StandbyReply>().map(drop)
     }
 
     fn send_changes(&mut self, is_serving: bool) -> io::Result<()> {
@@ -339,7 +350,7 @@ impl Connection {
             .mirrored
             .extract_if(.., |key, _| !table.contains_key(key))
         {
-            self.channel.send(&Request::Release(key), None)?;
+            self.channel.send(&StandbyRequest::Release(key), None)?;
         }
 
         for (key, entry) in table {
@@ -347,9 +358,11 @@ impl Connection {
             let is_served = is_serving && entry.unclaimed_since.is_none();
             let mirrored = self.mirrored.entry(key.clone()).or_default();
             if !mirrored.socket.ptr_eq(&socket) || mirrored.is_served != is_served {
-                *mirrored = Mirrored { socket, is_served };
-                self.channel
-                    .send(&Request::Hold { key, is_served }, Some(&entry.socket))?;
+                *mirrored = MirroredSocket { socket, is_served };
+                self.channel.send(
+                    &StandbyRequest::Hold { key, is_served },
+                    Some(&entry.socket),
+                )?;
             }
         }
         Ok(())

@@ -1,13 +1,15 @@
-//! The standby process, which keeps the daemon's failures away from the rest of the host (control.md 8.7).
+//! The standby process, which keeps the daemon's failures away from the rest of the host
+//! (control.md 8.7).
 //!
-//! It has a copy of each of the daemon's listening sockets, and passes them to the next daemon. While the daemon sends
-//! heartbeats it does nothing else, and no request passes through it. Without heartbeats, requests first queue in the
-//! sockets, which is all that a restart needs. If the silence lasts, the standby process answers Docker and the
-//! containers' DNS queries as well as it can.
+//! It has a copy of each of the daemon's listening sockets, and passes them to the next daemon.
+//! While the daemon sends heartbeats it does nothing else, and no request passes through it.
+//! Without heartbeats, requests first queue in the sockets, which is all that a restart needs. If
+//! the silence lasts, the standby process answers Docker and the containers' DNS queries as well as
+//! it can.
 //!
-//! Each of the two processes can restore the other's sockets, so either may crash or be upgraded. Under systemd the
-//! standby process is a service of its own, and also keeps the sockets in systemd's descriptor store. Elsewhere the
-//! daemon starts it.
+//! Each of the two processes can restore the other's sockets, so either may crash or be upgraded.
+//! Under systemd the standby process is a service of its own, and also keeps the sockets in
+//! systemd's descriptor store. Elsewhere the daemon starts it.
 
 mod channel;
 mod descriptor_store;
@@ -23,12 +25,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use channel::{Channel, Request};
+use channel::{StandbyChannel, StandbyRequest};
 pub use host_dns::{container_losses, keeps_dns_port, release_dns_port};
-pub(crate) use link::Link;
+pub(crate) use link::StandbyLink;
 pub use process::run;
 use weave_linux::process::helper::STANDBY;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_types::paths::Paths;
 
 /// Hidden subcommand that runs the standby process.
@@ -60,26 +62,26 @@ pub fn is_needed_by_docker(paths: &Paths) -> bool {
     weave_docker::service::standby::has_networks(&paths.data_dir)
 }
 
-/// Tells the standby process that no daemon follows, and waits until it has freed the host's ports. The process stays
-/// only if Docker or the DNS of its containers needs it, and is started in that case if it's missing.
-/// Does nothing while a daemon runs.
+/// Tells the standby process that no daemon follows, and waits until it has freed the host's ports.
+/// The process stays only if Docker or the DNS of its containers needs it, and is started in that
+/// case if it's missing. Does nothing while a daemon runs.
 pub fn expect_no_daemon(paths: &Paths) {
-    if Lock::holder(&paths.run_dir).is_some() {
+    if DaemonLock::holder(&paths.run_dir).is_some() {
         return;
     }
 
-    let mut channel = Channel::connect(&paths.run_dir);
+    let mut channel = StandbyChannel::connect(&paths.run_dir);
     if channel.is_err() && (is_needed_by_docker(paths) || keeps_dns_port(&paths.run_dir)) {
         channel = start(paths);
     }
     if let Ok(channel) = channel {
-        let _ = channel.send(&Request::ExpectRestart(false), None);
+        let _ = channel.send(&StandbyRequest::ExpectRestart(false), None);
         channel.close();
     }
 }
 
 /// Starts a standby process in place of any other, and connects to it.
-fn start(paths: &Paths) -> io::Result<Channel> {
+fn start(paths: &Paths) -> io::Result<StandbyChannel> {
     end(&paths.run_dir);
     let mut child = command(paths).spawn()?;
     let reaper = std::thread::Builder::new().spawn(move || child.wait())?;
@@ -108,10 +110,10 @@ fn command(paths: &Paths) -> Command {
 }
 
 /// Connects to a standby process that is starting.
-fn wait_for_start(run_dir: &Path, has_failed: impl Fn() -> bool) -> io::Result<Channel> {
+fn wait_for_start(run_dir: &Path, has_failed: impl Fn() -> bool) -> io::Result<StandbyChannel> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        let connected = Channel::connect(run_dir);
+        let connected = StandbyChannel::connect(run_dir);
         if connected.is_ok() || has_failed() || Instant::now() > deadline {
             return connected;
         }

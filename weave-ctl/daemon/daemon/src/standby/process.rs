@@ -1,5 +1,5 @@
-//! Main function of the standby process. One thread talks to the daemon; one keeps time and answers requests;
-//! one asks Docker whether containers still need the host's DNS port.
+//! Main function of the standby process. One thread talks to the daemon; one keeps time and answers
+//! requests; one asks Docker whether containers still need the host's DNS port.
 
 use std::io;
 use std::path::Path;
@@ -15,24 +15,26 @@ use tracing::level_filters::LevelFilter;
 use weave_docker::service::standby as docker;
 use weave_types::paths::Paths;
 
-use super::channel::{self, Channel, FileId, Reply, Request};
-use super::holder::{Creator, Holder};
-use super::schedule::Daemon;
+use super::channel::{self, FileId, StandbyChannel, StandbyReply, StandbyRequest};
+use super::holder::{SocketCreator, SocketHolder};
+use super::schedule::DaemonPresence;
 use super::{STANDBY, descriptor_store, host_dns};
 
 const TICK: Duration = Duration::from_millis(500);
-/// The same while the daemon does all the work. After a heartbeat that is not yet late, it delays no failover.
+/// The same while the daemon does all the work. After a heartbeat that is not yet late, it delays
+/// no failover.
 const IDLE_TICK: Duration = Duration::from_secs(2);
 /// Interval between checks for containers that use the host's DNS port while the daemon is stopped.
 const DNS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of checks in a row without such a container after which the port is freed. A container may just be restarting.
+/// Number of checks in a row without such a container after which the port is freed. A container
+/// may just be restarting.
 const MAX_IDLE_CHECKS: u32 = 6;
 
-struct Standby {
+struct StandbyProcess {
     paths: Paths,
     /// Whether systemd runs this process, and decides when it ends.
     is_service: bool,
-    holder: Mutex<Holder>,
+    holder: Mutex<SocketHolder>,
     /// Signals that the daemon may have left sockets to this process.
     is_needed: Notify,
 }
@@ -62,7 +64,7 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
 
     let holder = initial_sockets(&paths, plugin_dir)?;
-    let standby = Arc::new(Standby {
+    let standby = Arc::new(StandbyProcess {
         holder: Mutex::new(holder),
         is_needed: Notify::new(),
         is_service: weave_docker::service::is_awaited(),
@@ -90,7 +92,8 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
 
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     runtime.block_on(async {
-        // Without its socket file no daemon can find this process, which would then block that daemon's ports.
+        // Without its socket file no daemon can find this process, which would then block that
+        // daemon's ports.
         while FileId::of(&address) == own_file {
             tokio::select! {
                 elapsed = standby.pause() => standby.tick(elapsed),
@@ -101,30 +104,31 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Collects the sockets from systemd, and opens those that Docker needs even if no daemon ever starts.
-fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<Holder> {
-    let mut holder = Holder::new(paths);
+/// Collects the sockets from systemd, and opens those that Docker needs even if no daemon ever
+/// starts.
+fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<SocketHolder> {
+    let mut holder = SocketHolder::new(paths);
     let passed = descriptor_store::take_passed()?;
 
     for socket in passed.activated {
         if let Some(path) = SockRef::from(&socket).local_addr()?.as_pathname() {
-            holder.hold(docker::default_key(path), socket, Creator::Systemd);
+            holder.hold(docker::default_key(path), socket, SocketCreator::Systemd);
         }
     }
     for (key, socket) in passed.stored {
-        holder.hold(key, socket, Creator::Weave);
+        holder.hold(key, socket, SocketCreator::Weave);
     }
 
     if docker::has_networks(&paths.data_dir) {
         for (key, socket) in docker::open_missing_sockets(plugin_dir) {
-            holder.hold(key, socket, Creator::Weave);
+            holder.hold(key, socket, SocketCreator::Weave);
         }
     }
 
     Ok(holder)
 }
 
-impl Standby {
+impl StandbyProcess {
     /// Waits for the next tick, and returns the time that has passed without a heartbeat.
     async fn pause(&self) -> Duration {
         if !lock(&self.holder).is_idle() {
@@ -145,13 +149,13 @@ impl Standby {
         self.exit_if_finished(&mut holder);
     }
 
-    fn exit_if_finished(&self, holder: &mut Holder) {
+    fn exit_if_finished(&self, holder: &mut SocketHolder) {
         if !self.is_service && holder.is_finished() {
             self.exit(holder);
         }
     }
 
-    fn exit(&self, holder: &mut Holder) -> ! {
+    fn exit(&self, holder: &mut SocketHolder) -> ! {
         // A connected daemon keeps using the sockets, and gives them to the next standby process.
         if !holder.daemon.is_connected() {
             holder.close_all();
@@ -168,7 +172,7 @@ impl Standby {
         let mut idle_checks = 0_u32;
         loop {
             std::thread::sleep(DNS_CHECK_INTERVAL);
-            let is_stopped = lock(&self.holder).daemon == Daemon::Stopped;
+            let is_stopped = lock(&self.holder).daemon == DaemonPresence::Stopped;
             if !is_stopped || host_dns::has_clients(run_dir, runtime) {
                 idle_checks = 0;
                 continue;
@@ -177,13 +181,14 @@ impl Standby {
             idle_checks = idle_checks.saturating_add(1);
             // The lock keeps a new daemon from connecting and writing its record meanwhile.
             let holder = lock(&self.holder);
-            if idle_checks >= MAX_IDLE_CHECKS && holder.daemon == Daemon::Stopped {
+            if idle_checks >= MAX_IDLE_CHECKS && holder.daemon == DaemonPresence::Stopped {
                 host_dns::release_dns_port(run_dir);
             }
         }
     }
 
-    /// Serves one connection at a time, so that the end of a daemon is handled before the start of the next.
+    /// Serves one connection at a time, so that the end of a daemon is handled before the start of
+    /// the next.
     fn accept(&self, listener: &Socket, runtime: &Handle) {
         loop {
             let Ok((socket, _)) = listener.accept() else {
@@ -191,7 +196,7 @@ impl Standby {
                 continue;
             };
 
-            let channel = Channel(socket);
+            let channel = StandbyChannel(socket);
             let mut expects_restart = true;
             while self.handle_request(&channel, &mut expects_restart).is_ok() {}
             if !expects_restart && !host_dns::has_clients(&self.paths.run_dir, runtime) {
@@ -200,56 +205,60 @@ impl Standby {
 
             let mut holder = lock(&self.holder);
             holder.disconnect(if expects_restart {
-                Daemon::EXPECTED
+                DaemonPresence::EXPECTED
             } else {
-                Daemon::Stopped
+                DaemonPresence::Stopped
             });
             self.exit_if_finished(&mut holder);
             self.is_needed.notify_one();
         }
     }
 
-    fn handle_request(&self, channel: &Channel, expects_restart: &mut bool) -> io::Result<()> {
+    fn handle_request(
+        &self,
+        channel: &StandbyChannel,
+        expects_restart: &mut bool,
+    ) -> io::Result<()> {
         let (request, socket) = channel.receive()?;
         match request {
-            Request::Hello {
+            StandbyRequest::Hello {
                 is_supervised,
                 data_dir,
             } => {
                 *expects_restart = is_supervised;
                 let mut holder = lock(&self.holder);
-                holder.daemon = Daemon::Connected;
+                holder.daemon = DaemonPresence::Connected;
                 holder.data_dir = data_dir;
                 drop(holder);
                 self.welcome(channel)?;
             }
-            Request::Hold { key, is_served } => {
+            StandbyRequest::Hold { key, is_served } => {
                 let mut holder = lock(&self.holder);
                 if let Some(socket) = socket {
-                    holder.hold(key.clone(), socket, Creator::Weave);
+                    holder.hold(key.clone(), socket, SocketCreator::Weave);
                 }
                 holder.set_served(&key, is_served);
                 self.is_needed.notify_one();
             }
-            Request::Release(key) => {
+            StandbyRequest::Release(key) => {
                 lock(&self.holder).release(&key);
                 self.is_needed.notify_one();
             }
-            Request::Heartbeat => lock(&self.holder).heartbeat(),
-            Request::ExpectRestart(expected) => *expects_restart = expected,
-            Request::Sync => channel.send(&Reply::Synced, None)?,
+            StandbyRequest::Heartbeat => lock(&self.holder).heartbeat(),
+            StandbyRequest::ExpectRestart(expected) => *expects_restart = expected,
+            StandbyRequest::Sync => channel.send(&StandbyReply::Synced, None)?,
         }
         Ok(())
     }
 
     /// Passes all sockets to a daemon. The lock is free meanwhile, because the daemon may hang.
-    fn welcome(&self, channel: &Channel) -> io::Result<()> {
+    fn welcome(&self, channel: &StandbyChannel) -> io::Result<()> {
         let sockets = lock(&self.holder).sockets();
         for (key, socket) in sockets {
-            channel.send(&Reply::Socket(key), Some(&socket))?;
+            channel.send(&StandbyReply::Socket(key), Some(&socket))?;
         }
 
-        let welcome = Reply::Welcome {
+        let welcome = StandbyReply::Welcome {
             program: FileId::of_this_program(),
             is_service: self.is_service,
         };

@@ -1,14 +1,16 @@
 //! Decides what the standby process does with each socket.
 //!
-//! A daemon is *expected* when the process starts, *connected* from its first message on, and expected again or
-//! *stopped* when its connection ends. A daemon that is expected for too long counts as stopped.
+//! A daemon is *expected* when the process starts, *connected* from its first message on, and
+//! expected again or *stopped* when its connection ends. A daemon that is expected for too long
+//! counts as stopped.
 //!
-//! Durations are sums of the standby process's own ticks. Time in which the whole host stood still doesn't count.
+//! Durations are sums of the standby process's own ticks. Time in which the whole host stood still
+//! doesn't count.
 
 use std::time::Duration;
 
 use weave_dns_server::server::{PORT, REDIRECTED_PORT};
-use weave_sockets::{DnsPart, Key};
+use weave_sockets::{DnsPart, SocketKey};
 
 /// Failover delay for Docker's calls. With one tick added, this stays below 5 s.
 const DOCKER_DELAY: Duration = Duration::from_secs(4);
@@ -25,7 +27,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// State of the daemon, as the standby process sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Daemon {
+pub(super) enum DaemonPresence {
     Expected { absence: Duration },
     Connected,
     Stopped,
@@ -33,7 +35,7 @@ pub(super) enum Daemon {
 
 /// Action for a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Duty {
+pub(super) enum SocketDuty {
     /// Leave its requests to the daemon, or to the next one.
     Hold,
     /// Answer its requests in the daemon's place.
@@ -41,7 +43,7 @@ pub(super) enum Duty {
     Close,
 }
 
-impl Daemon {
+impl DaemonPresence {
     pub(super) const EXPECTED: Self = Self::Expected {
         absence: Duration::ZERO,
     };
@@ -67,33 +69,39 @@ impl Daemon {
         }
     }
 
-    /// Like [`Daemon::duty`], for a DNS socket of the host that containers may depend on. Queries for names of the cluster
-    /// fail once they are read, so they stay queued for as long as resolvers wait.
-    pub(super) fn host_dns_duty(self, unserved: Duration) -> Duty {
+    /// Like [`DaemonPresence::duty`], for a DNS socket of the host that containers may depend on.
+    /// Queries for names of the cluster fail once they are read, so they stay queued for as long as
+    /// resolvers wait.
+    pub(super) fn host_dns_duty(self, unserved: Duration) -> SocketDuty {
         if self == Self::Stopped || unserved >= CLIENT_DELAY {
-            Duty::Answer
+            SocketDuty::Answer
         } else {
-            Duty::Hold
+            SocketDuty::Hold
         }
     }
 
     /// Returns the duty for a socket that no daemon has served for the time `unserved`.
-    pub(super) fn duty(self, key: &Key, unserved: Duration) -> Duty {
+    pub(super) fn duty(self, key: &SocketKey, unserved: Duration) -> SocketDuty {
         let is_stopped = self == Self::Stopped;
         let is_overdue = !self.is_connected() && unserved >= CLIENT_DELAY;
         match key {
-            Key::Container(_, DnsPart::Redirect) => Duty::Hold,
-            Key::Container(..) if is_stopped || unserved >= DNS_DELAY => Duty::Answer,
-            Key::Plugin { .. } if is_stopped || unserved >= DOCKER_DELAY => Duty::Answer,
-            Key::Tcp(_) | Key::Udp(..) | Key::Unix(_) if is_stopped => Duty::Close,
-            Key::Tcp(_) | Key::Unix(_) if is_overdue => Duty::Answer,
-            // A resolver moves on to its next server at once if this port is closed, and only root can get its queries.
-            Key::Udp(address, _)
+            SocketKey::Container(_, DnsPart::Redirect) => SocketDuty::Hold,
+            SocketKey::Container(..) if is_stopped || unserved >= DNS_DELAY => SocketDuty::Answer,
+            SocketKey::Plugin { .. } if is_stopped || unserved >= DOCKER_DELAY => {
+                SocketDuty::Answer
+            }
+            SocketKey::Tcp(_) | SocketKey::Udp(..) | SocketKey::Unix(_) if is_stopped => {
+                SocketDuty::Close
+            }
+            SocketKey::Tcp(_) | SocketKey::Unix(_) if is_overdue => SocketDuty::Answer,
+            // A resolver moves on to its next server at once if this port is closed, and only root
+            // can get its queries.
+            SocketKey::Udp(address, _)
                 if is_overdue && matches!(address.port(), PORT | REDIRECTED_PORT) =>
             {
-                Duty::Close
+                SocketDuty::Close
             }
-            _ => Duty::Hold,
+            _ => SocketDuty::Hold,
         }
     }
 }
@@ -104,35 +112,45 @@ mod tests {
 
     #[test]
     fn docker_is_answered_in_time_in_every_state() {
-        let key = Key::Plugin {
+        let key = SocketKey::Plugin {
             path: "/p".into(),
             has_ipam: true,
         };
-        for daemon in [Daemon::EXPECTED, Daemon::Connected, Daemon::Stopped] {
-            assert_eq!(daemon.duty(&key, Duration::from_millis(4500)), Duty::Answer);
+        for daemon in [
+            DaemonPresence::EXPECTED,
+            DaemonPresence::Connected,
+            DaemonPresence::Stopped,
+        ] {
+            assert_eq!(
+                daemon.duty(&key, Duration::from_millis(4500)),
+                SocketDuty::Answer
+            );
         }
         assert_eq!(
-            Daemon::EXPECTED.duty(&key, Duration::from_secs(3)),
-            Duty::Hold
+            DaemonPresence::EXPECTED.duty(&key, Duration::from_secs(3)),
+            SocketDuty::Hold
         );
     }
 
     #[test]
     fn the_hosts_dns_waits_for_a_restart_but_not_for_a_stopped_daemon() {
-        for daemon in [Daemon::EXPECTED, Daemon::Connected] {
-            assert_eq!(daemon.host_dns_duty(DNS_DELAY), Duty::Hold);
-            assert_eq!(daemon.host_dns_duty(CLIENT_DELAY), Duty::Answer);
+        for daemon in [DaemonPresence::EXPECTED, DaemonPresence::Connected] {
+            assert_eq!(daemon.host_dns_duty(DNS_DELAY), SocketDuty::Hold);
+            assert_eq!(daemon.host_dns_duty(CLIENT_DELAY), SocketDuty::Answer);
         }
-        assert_eq!(Daemon::Stopped.host_dns_duty(Duration::ZERO), Duty::Answer);
+        assert_eq!(
+            DaemonPresence::Stopped.host_dns_duty(Duration::ZERO),
+            SocketDuty::Answer
+        );
     }
 
     #[test]
     fn ports_are_freed_if_no_daemon_comes() {
-        let key = Key::Udp(([0, 0, 0, 0], 6783).into(), 0);
-        let mut daemon = Daemon::EXPECTED;
+        let key = SocketKey::Udp(([0, 0, 0, 0], 6783).into(), 0);
+        let mut daemon = DaemonPresence::EXPECTED;
         daemon.advance(RESTART_TIMEOUT);
-        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), Duty::Hold);
+        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), SocketDuty::Hold);
         daemon.advance(Duration::from_secs(1));
-        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), Duty::Close);
+        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), SocketDuty::Close);
     }
 }

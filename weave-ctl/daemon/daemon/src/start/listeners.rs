@@ -13,12 +13,12 @@ use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use weave_dns_server::answer::LocalDomain;
-use weave_dns_server::server::{Config, Listen, PORT, REDIRECTED_PORT, Server};
-use weave_http::{CONTROL_SOCKET, Guard, Listener};
+use weave_dns_server::server::{Config, DnsListenMode, DnsServer, PORT, REDIRECTED_PORT};
+use weave_http::{CONTROL_SOCKET, HttpGuard, Listener};
 use weave_linux::firewall::dns_redirect;
 use weave_linux::{NetError, Netlink};
 use weave_node_handle::NodeHandle;
-use weave_sockets::{Claim, Key, ports};
+use weave_sockets::{SocketClaim, SocketKey, ports};
 use weave_transport as transport;
 
 use crate::options::LaunchOptions;
@@ -26,7 +26,8 @@ use crate::standby::host_dns::{DnsHandover, release_dns_port};
 
 /// Interval between attempts to get a port that another user occupies.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Ports for WeaveDNS if its preferred one is occupied. They are above the kernel's default range of ephemeral ports.
+/// Ports for WeaveDNS if its preferred one is occupied. They are above the kernel's default range
+/// of ephemeral ports.
 const SPARE_DNS_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 
 /// A listener that is ready at once, or when another user has given up its port.
@@ -57,7 +58,8 @@ impl PortConflicts {
         Some(uid)
     }
 
-    /// Opens a listener with `bind`, or keeps trying if an unprivileged user occupies the TCP port of `address`.
+    /// Opens a listener with `bind`, or keeps trying if an unprivileged user occupies the TCP port
+    /// of `address`.
     async fn open<T, Bound>(
         &self,
         address: &str,
@@ -93,7 +95,7 @@ impl PortConflicts {
     async fn open_http(
         &self,
         addresses: &str,
-        guard: Option<&Guard>,
+        guard: Option<&HttpGuard>,
     ) -> anyhow::Result<Vec<Pending<Listener>>> {
         let mut listeners = Vec::new();
         for address in addresses
@@ -112,7 +114,7 @@ impl PortConflicts {
     }
 }
 
-async fn bind_http(address: String, guard: Option<Guard>) -> io::Result<Listener> {
+async fn bind_http(address: String, guard: Option<HttpGuard>) -> io::Result<Listener> {
     let listener = Listener::bind(&address)
         .await
         .map_err(|error| io::Error::new(error.source.kind(), error.to_string()))?
@@ -131,7 +133,7 @@ async fn bind_reader(run_dir: &Path) -> io::Result<Listener> {
 
 /// Listening sockets of the mesh and the HTTP APIs.
 pub(super) struct Listeners {
-    pub(super) mesh: Pending<(TcpListener, Claim)>,
+    pub(super) mesh: Pending<(TcpListener, SocketClaim)>,
     /// Control, status, metrics and the reader socket.
     pub(super) http: [Vec<Pending<Listener>>; 4],
 }
@@ -144,7 +146,7 @@ impl Listeners {
         let weave_config::Config { host, port, .. } = *options.config;
         let address = SocketAddr::new(host.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port);
         let bind_mesh = move || async move {
-            let (listener, claim) = weave_sockets::open(Key::Tcp(address), || {
+            let (listener, claim) = weave_sockets::open(SocketKey::Tcp(address), || {
                 transport::listen(host, port)?.into_std()
             })?;
             Ok((TcpListener::from_std(listener)?, claim))
@@ -156,7 +158,7 @@ impl Listeners {
             )
         })?;
 
-        let guard = Guard {
+        let guard = HttpGuard {
             bridge: options.config.weave_bridge.clone(),
             ranges: options.ipam.iter().flat_map(|ipam| ipam.ranges()).collect(),
         };
@@ -211,11 +213,12 @@ impl Listeners {
     }
 }
 
-/// Starts the DNS server, unless WeaveDNS is disabled. The host tells it the addresses that containers can reach.
+/// Starts the DNS server, unless WeaveDNS is disabled. The host tells it the addresses that
+/// containers can reach.
 pub(super) fn start_dns(
     options: &LaunchOptions,
     node: &NodeHandle,
-) -> anyhow::Result<Option<Server>> {
+) -> anyhow::Result<Option<DnsServer>> {
     let has_fallback = options.dns.is_some() && options.standby && !options.docker_api.is_empty();
     if !has_fallback {
         release_dns_port(&options.paths.run_dir);
@@ -227,10 +230,10 @@ pub(super) fn start_dns(
     let config = Config {
         local: LocalDomain::new(&dns.domain, dns.ttl)?,
         listen: match dns.listen {
-            Some(address) => Listen::At(address),
+            Some(address) => DnsListenMode::At(address),
             None => dns
                 .redirected_port
-                .map_or(Listen::Follow(PORT), Listen::Redirected),
+                .map_or(DnsListenMode::Follow(PORT), DnsListenMode::Redirected),
         },
         fallback_timeout: dns.fallback_timeout,
         resolv_conf: dns.resolv_conf.clone(),
@@ -239,9 +242,9 @@ pub(super) fn start_dns(
     };
 
     // Queries may arrive before the node runs.
-    node.zone().write().gaps = weave_names::gaps::Gaps::Everything;
+    node.zone().write().gaps = weave_names::gaps::ZoneGaps::Everything;
     node.zone().write().awaits_docker = !options.docker_api.is_empty();
-    let started = Server::start(config.clone(), node.zone().clone());
+    let started = DnsServer::start(config.clone(), node.zone().clone());
     let server = started.context("Unable to start dns server")?;
 
     if has_fallback {
@@ -255,8 +258,8 @@ pub(super) fn start_dns(
     Ok(Some(server))
 }
 
-/// Keeps WeaveDNS from binding port 53, unless the user has chosen its address. For hosts with a key, which need not behave
-/// like Weave Net.
+/// Keeps WeaveDNS from binding port 53, unless the user has chosen its address. For hosts with a
+/// key, which need not behave like Weave Net.
 pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlink) {
     let traffic = options.traffic();
     let Some(dns) = options.dns.as_mut().filter(|dns| dns.listen.is_none()) else {
@@ -274,9 +277,10 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
     }
 
     dns.redirected_port = Some(choose_dns_port(REDIRECTED_PORT));
-    // The daemon before may have had no key. Its sockets would get the queries, and nobody would read them.
+    // The daemon before may have had no key. Its sockets would get the queries, and nobody would
+    // read them.
     weave_sockets::release(
-        |key, _| matches!(key, Key::Tcp(address) | Key::Udp(address, _) if address.port() == PORT),
+        |key, _| matches!(key, SocketKey::Tcp(address) | SocketKey::Udp(address, _) if address.port() == PORT),
     );
     if let Err(error) = support {
         tracing::warn!(%error, "WeaveDNS may get no queries for port {PORT} until nft works again");
@@ -303,10 +307,10 @@ fn choose_dns_port(preferred: u16) -> u16 {
         .find(|port| {
             let own = SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
             let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, *port));
-            let has_udp =
-                held.contains_key(&Key::Udp(own, 0)) || std::net::UdpSocket::bind(any).is_ok();
+            let has_udp = held.contains_key(&SocketKey::Udp(own, 0))
+                || std::net::UdpSocket::bind(any).is_ok();
             let has_tcp =
-                held.contains_key(&Key::Tcp(own)) || std::net::TcpListener::bind(any).is_ok();
+                held.contains_key(&SocketKey::Tcp(own)) || std::net::TcpListener::bind(any).is_ok();
             has_udp && has_tcp
         })
         .unwrap_or(preferred)

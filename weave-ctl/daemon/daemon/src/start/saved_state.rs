@@ -1,7 +1,9 @@
-//! First phase of the start: loads the saved state, determines the identity of this host, and chooses the initial
-//! peers.
+//! First phase of the start: loads the saved state, determines the identity of this host, and
+//! chooses the initial peers.
 //!
-//! `SavedState` refuses options that contradict the store, imports the data of Weave Net 2 at the first launch, and notices a lost data directory. `InitialPeers` tells a launch from a restart, which decides whether the given or the saved peers are dialled.
+//! `SavedState` refuses options that contradict the store, imports the data of Weave Net 2 at the
+//! first launch, and notices a lost data directory. `InitialPeers` tells a launch from a restart,
+//! which decides whether the given or the saved peers are dialled.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -9,15 +11,17 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, bail};
 use weave_compat::data::{self as legacy, RETURNED, placeholder};
-use weave_ipam::allocator::Changes;
-use weave_linux::firewall::weave_net_rules::{self, Installation};
+use weave_ipam::allocator::IpamChanges;
+use weave_linux::firewall::weave_net_rules::{self, WeaveNetInstallation};
 use weave_linux::firewall::weave_npc;
 use weave_linux::gateway::Use;
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink, expose};
-use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, RestoreHold, Targets, UDP_ADDRESSES_KEY, names};
+use weave_node::{
+    KNOWN_PEERS_KEY, PeerIdentity, PeersToDial, RestoreHold, UDP_ADDRESSES_KEY, names,
+};
 use weave_node_handle::peer_names::ParsedPeers;
-use weave_store::{self as store, Store, Stored};
+use weave_store::{self as store, Store, StoredState};
 use weave_types::name::{PeerName, ShortId};
 
 use crate::data_loss::{self, PreviousInstallation};
@@ -27,10 +31,12 @@ use crate::peer_name;
 /// Flag (a named value in the store) with the peers of the command line.
 const LAUNCHED_WITH: &str = "launched-with";
 
-/// Flag with the identifier of the `weave launch` invocation. A start with the same identifier is a restart.
+/// Flag with the identifier of the `weave launch` invocation. A start with the same identifier is a
+/// restart.
 const LAUNCH: &str = "launch";
 
-/// File that `weave stop` leaves in the run directory. The next start is then a launch, not a restart.
+/// File that `weave stop` leaves in the run directory. The next start is then a launch, not a
+/// restart.
 pub const STOP_FILE: &str = "weave.stopped";
 
 /// Flag that is `yes` after a regular stop, and `no` while the daemon runs.
@@ -47,11 +53,12 @@ pub(super) struct SavedState {
     pub(super) identity: PeerIdentity,
     pub(super) short_id: ShortId,
     /// Content of the store, without the identity.
-    pub(super) stored: Stored,
+    pub(super) stored: StoredState,
 }
 
 impl SavedState {
-    /// Loads the saved state and saves the identity. At the first launch, the state of Weave Net 2 is imported.
+    /// Loads the saved state and saves the identity. At the first launch, the state of Weave Net 2
+    /// is imported.
     pub(super) async fn load(
         options: &LaunchOptions,
         store: &Store,
@@ -71,7 +78,7 @@ impl SavedState {
         };
 
         let root = Path::new("/");
-        let sources = peer_name::Sources {
+        let sources = peer_name::PeerNameSources {
             given: options.name,
             persisted: match &stored.identity {
                 Some(known) => Some(known.name),
@@ -103,7 +110,8 @@ impl SavedState {
         record_encryption(store, &stored, is_encrypted)?;
 
         let returned = stored.flags.get(RETURNED).filter(|file| !file.is_empty());
-        // If the file has changed, Weave Net 2 has run since `weave stop --for-weave-net`: its newer state is imported.
+        // If the file has changed, Weave Net 2 has run since `weave stop --for-weave-net`: its
+        // newer state is imported.
         let is_newer = returned.is_some_and(|file| *file != legacy::fingerprint(data_dir));
         let has_returned = returned.is_some();
         if first_launch || is_newer {
@@ -147,10 +155,15 @@ impl SavedState {
     }
 }
 
-/// Saves whether this run is encrypted, and forgets the remembered peers if the previous run was not.
-fn record_encryption(store: &Store, stored: &Stored, is_encrypted: bool) -> anyhow::Result<()> {
-    // Anyone could join while this host had no password. The dialling end of a connection encrypts first, so
-    // dialling such a peer again would let it test passwords offline.
+/// Saves whether this run is encrypted, and forgets the remembered peers if the previous run was
+/// not.
+fn record_encryption(
+    store: &Store,
+    stored: &StoredState,
+    is_encrypted: bool,
+) -> anyhow::Result<()> {
+    // Anyone could join while this host had no password. The dialling end of a connection encrypts
+    // first, so dialling such a peer again would let it test passwords offline.
     if is_encrypted && stored.flags.get(OPEN).is_some_and(|open| open == "yes") {
         store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), None)].into());
     }
@@ -162,7 +175,8 @@ fn record_encryption(store: &Store, stored: &Stored, is_encrypted: bool) -> anyh
     Ok(())
 }
 
-/// Keeps Weave Net from starting on this Kubernetes node with data that weave is about to make outdated.
+/// Keeps Weave Net from starting on this Kubernetes node with data that weave is about to make
+/// outdated.
 fn lock_out_weave_net(store: &Store, data_dir: &Path) -> anyhow::Result<()> {
     if placeholder::is_installed(data_dir) {
         return Ok(());
@@ -177,7 +191,8 @@ fn lock_out_weave_net(store: &Store, data_dir: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write to {}", data_dir.display()))
 }
 
-/// Checks options against the saved state before anything else is changed. A store that cannot be read is left to the daemon.
+/// Checks options against the saved state before anything else is changed. A store that cannot be
+/// read is left to the daemon.
 ///
 /// # Errors
 /// Fails if the options would cost this host its addresses, or if the data have another format.
@@ -195,8 +210,9 @@ pub fn check_options(options: &LaunchOptions) -> anyhow::Result<()> {
     }
 }
 
-/// Fails if the range or the name is not that of the saved ring, which the allocator would have to drop.
-fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Result<()> {
+/// Fails if the range or the name is not that of the saved ring, which the allocator would have to
+/// drop.
+fn refuse_contradiction(options: &LaunchOptions, stored: &StoredState) -> anyhow::Result<()> {
     let Some(saved) = stored
         .ipam
         .as_ref()
@@ -235,9 +251,10 @@ fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Res
     )
 }
 
-/// Imports the state of Weave Net 2. The peer name is saved afterwards, so that an interrupted import is repeated.
+/// Imports the state of Weave Net 2. The peer name is saved afterwards, so that an interrupted
+/// import is repeated.
 async fn import_legacy(
-    stored: &mut Stored,
+    stored: &mut StoredState,
     store: &Store,
     options: &LaunchOptions,
     nl: &Netlink,
@@ -262,7 +279,7 @@ async fn import_legacy(
     .await?;
 
     if let Some(ipam) = found.ipam {
-        store.save_ipam_or_delay(&Changes::all(ipam.clone()))?;
+        store.save_ipam_or_delay(&IpamChanges::all(ipam.clone()))?;
         stored.ipam = Some(ipam);
     }
     store.save_direct_peers(&found.direct_peers)?;
@@ -283,11 +300,11 @@ async fn import_legacy(
                 tracing::warn!(%address, "the firewall has restricted an exposed address, so it stays closed to other machines until 'weave expose'");
                 stored
                     .exposed
-                    .push(expose::Exposed::new(address, Use::Gateway, true));
+                    .push(expose::ExposedAddress::new(address, Use::Gateway, true));
             } else if is_new && weave_net_rules::lacks_masquerade(nl.ns(), address).await {
                 stored
                     .exposed
-                    .push(expose::Exposed::new(address, Use::Expose, false));
+                    .push(expose::ExposedAddress::new(address, Use::Expose, false));
             }
         }
         store.save_exposed(&stored.exposed)?;
@@ -296,8 +313,8 @@ async fn import_legacy(
     Ok(())
 }
 
-/// Removes Weave Net's firewall rules from a migrated host, once weave's are in place. A Kubernetes node keeps them until it
-/// enforces its policies, and only adapts them to weave's devices.
+/// Removes Weave Net's firewall rules from a migrated host, once weave's are in place. A Kubernetes
+/// node keeps them until it enforces its policies, and only adapts them to weave's devices.
 pub(super) async fn take_over_legacy_rules(options: &LaunchOptions) -> Result<(), NetError> {
     let nl = Netlink::current().await?;
     if options.kubernetes.is_some() {
@@ -307,7 +324,7 @@ pub(super) async fn take_over_legacy_rules(options: &LaunchOptions) -> Result<()
         return Ok(());
     }
 
-    let installation = Installation {
+    let installation = WeaveNetInstallation {
         docker_bridge: &options.config.docker_bridge,
         port: options.config.port,
         is_kubernetes: false,
@@ -315,8 +332,8 @@ pub(super) async fn take_over_legacy_rules(options: &LaunchOptions) -> Result<()
     installation.remove_rules(nl.ns()).await
 }
 
-/// Removes the bridge's addresses whose purpose was lost with both the data and the firewall rules. They would otherwise
-/// count as exposed, like those that Weave Net leaves, and open the host.
+/// Removes the bridge's addresses whose purpose was lost with both the data and the firewall rules.
+/// They would otherwise count as exposed, like those that Weave Net leaves, and open the host.
 async fn remove_unexplained_addresses(nl: &Netlink, bridge: &Link) -> anyhow::Result<()> {
     let rules = weave_linux::gateway::rules(nl.ns())
         .await
@@ -357,17 +374,19 @@ fn import_legacy_names(store: &Store, data_dir: &Path, name: PeerName) {
 
 /// Initial peers, and whether this start is a restart.
 pub(super) struct InitialPeers {
-    pub(super) targets: Targets,
+    pub(super) targets: PeersToDial,
     /// Number of consecutive starts after a crash.
     pub(super) restarts: u32,
-    /// Flags to save once the peers are saved: the next start trusts the saved peers if these flags match.
+    /// Flags to save once the peers are saved: the next start trusts the saved peers if these flags
+    /// match.
     flags: Vec<(&'static str, String)>,
     /// Whether the remembered peers are dropped, so that only the given ones are dialled.
     forgets_peers: bool,
 }
 
 impl InitialPeers {
-    /// Chooses between the peers of the command line and the saved ones. Updates [`LaunchOptions::managed`].
+    /// Chooses between the peers of the command line and the saved ones. Updates
+    /// [`LaunchOptions::managed`].
     ///
     /// # Errors
     /// Fails if the command line contains an invalid peer.
@@ -383,8 +402,9 @@ impl InitialPeers {
             saved.identity.had_ring && stored.ipam.iter().all(|ipam| ipam.ring.entries.is_empty());
         let flag = |name| stored.flags.get(name).map(String::as_str);
 
-        // A restart by a service manager or after a crash keeps the changes made with `connect` and `forget`. With
-        // `--resume` the earlier launch continues, so its peers stay recorded: the service manager may still pass them.
+        // A restart by a service manager or after a crash keeps the changes made with `connect` and
+        // `forget`. With `--resume` the earlier launch continues, so its peers stay recorded: the
+        // service manager may still pass them.
         let given = match flag(LAUNCHED_WITH) {
             Some(before) if options.resume => before.to_owned(),
             _ => options.peers.join(" "),
@@ -393,7 +413,8 @@ impl InitialPeers {
         let launch = options.launch.clone().unwrap_or_default();
         // The first start by `weave launch` itself is not a restart.
         options.managed &= launch.is_empty() || flag(LAUNCH) == Some(&launch);
-        // A member must come back although Docker is down, or another program has taken the address of the proxy.
+        // A member must come back although Docker is down, or another program has taken the address
+        // of the proxy.
         options.managed |= options.resume;
 
         let crashed = flag(STOPPED) == Some("no");
@@ -443,7 +464,7 @@ impl InitialPeers {
             (STOPPED, "no".to_owned()),
         ];
         Ok(Self {
-            targets: Targets {
+            targets: PeersToDial {
                 known,
                 names,
                 replace: true,

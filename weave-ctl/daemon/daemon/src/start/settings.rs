@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use weave_compat::http::{Control, DnsAddress, HasEnded};
+use weave_compat::http::{ControlRouteState, DnsAddress, HasEnded};
 use weave_config::Mtu;
 use weave_membership::passwords::Passwords;
 use weave_membership::roster::SecretKey;
@@ -83,8 +83,8 @@ pub(super) fn node(
 pub(super) fn control(
     options: &LaunchOptions,
     node: &NodeHandle,
-    dns: Option<weave_dns_server::server::Handle>,
-) -> Control {
+    dns: Option<weave_dns_server::server::DnsServerHandle>,
+) -> ControlRouteState {
     let docker = options.docker_api.clone();
     let has_ended: HasEnded = Arc::new(move |id| {
         let docker = docker.clone();
@@ -92,7 +92,7 @@ pub(super) fn control(
         async move { !docker.is_empty() && weave_docker::has_ended(&docker, &id).await }.boxed()
     });
 
-    Control {
+    ControlRouteState {
         node: node.clone(),
         port: options.config.port,
         default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),

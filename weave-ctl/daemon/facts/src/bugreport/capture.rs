@@ -15,7 +15,7 @@ const MAX_REASON: usize = 200;
 
 /// Outcome of a command.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum CommandEnding {
     Complete,
     /// With this exit status.
     Failed(i32),
@@ -25,8 +25,9 @@ pub(super) enum Ending {
     Error(String),
 }
 
-impl Ending {
-    /// Explains this ending to a person. A command that fails usually says why in the last line of its `output`.
+impl CommandEnding {
+    /// Explains this ending to a person. A command that fails usually says why in the last line of
+    /// its `output`.
     pub(super) fn reason(&self, output: &str) -> String {
         match (self, output.trim().lines().next_back()) {
             (Self::Failed(_), Some(line)) => line
@@ -39,7 +40,7 @@ impl Ending {
     }
 }
 
-impl fmt::Display for Ending {
+impl fmt::Display for CommandEnding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Complete => f.write_str("complete"),
@@ -53,16 +54,16 @@ impl fmt::Display for Ending {
 }
 
 /// Returns what a command has printed on both outputs, even if it had to be killed.
-pub(super) async fn capture(command: Command, limit: Duration) -> (String, Ending) {
+pub(super) async fn capture(command: Command, limit: Duration) -> (String, CommandEnding) {
     let mut output = Vec::new();
     let ending = match tokio::time::timeout(limit, run(command, &mut output)).await {
         Ok(Ok(ending)) => ending,
-        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ending::NotInstalled,
-        Ok(Err(error)) => Ending::Error(error.to_string()),
-        Err(_) => Ending::TimedOut,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => CommandEnding::NotInstalled,
+        Ok(Err(error)) => CommandEnding::Error(error.to_string()),
+        Err(_) => CommandEnding::TimedOut,
     };
 
-    if !matches!(ending, Ending::Complete | Ending::Failed(_)) {
+    if !matches!(ending, CommandEnding::Complete | CommandEnding::Failed(_)) {
         // Half a secret would not be recognised.
         let last_newline = output.iter().rposition(|byte| *byte == b'\n');
         output.truncate(last_newline.map_or(0, |position| position + 1));
@@ -70,7 +71,7 @@ pub(super) async fn capture(command: Command, limit: Duration) -> (String, Endin
     (String::from_utf8_lossy(&output).into_owned(), ending)
 }
 
-async fn run(mut command: Command, output: &mut Vec<u8>) -> io::Result<Ending> {
+async fn run(mut command: Command, output: &mut Vec<u8>) -> io::Result<CommandEnding> {
     let (reader, writer) = io::pipe()?;
     command
         .stdin(Stdio::null())
@@ -83,14 +84,14 @@ async fn run(mut command: Command, output: &mut Vec<u8>) -> io::Result<Ending> {
     let mut reader = Receiver::from_owned_fd(reader.into())?.take(MAX_OUTPUT as u64);
     while reader.read_buf(output).await? > 0 {}
     if output.len() == MAX_OUTPUT {
-        return Ok(Ending::TooLong);
+        return Ok(CommandEnding::TooLong);
     }
 
     let status = child.wait().await?;
     Ok(match status.code() {
-        Some(0) => Ending::Complete,
-        Some(code) => Ending::Failed(code),
-        None => Ending::Error(status.to_string()),
+        Some(0) => CommandEnding::Complete,
+        Some(code) => CommandEnding::Failed(code),
+        None => CommandEnding::Error(status.to_string()),
     })
 }
 
@@ -103,17 +104,17 @@ mod tests {
         let mut command = Command::new("yes");
         command.arg("line");
         let (output, ending) = capture(command, Duration::from_secs(120)).await;
-        assert_eq!(ending, Ending::TooLong);
+        assert_eq!(ending, CommandEnding::TooLong);
         assert!(output.len() <= MAX_OUTPUT && output.ends_with("line\n"));
     }
 
     #[test]
     fn a_failure_is_explained_in_the_words_of_the_command() {
         assert_eq!(
-            Ending::Failed(1).reason("Client: 28\nno daemon\n\n"),
+            CommandEnding::Failed(1).reason("Client: 28\nno daemon\n\n"),
             "no daemon"
         );
-        assert!(Ending::Failed(7).reason("").contains("status 7"));
-        assert_eq!(Ending::TimedOut.reason("half"), "timed out");
+        assert!(CommandEnding::Failed(7).reason("").contains("status 7"));
+        assert_eq!(CommandEnding::TimedOut.reason("half"), "timed out");
     }
 }

@@ -1,7 +1,7 @@
 //! The archive of `weave bugreport` (cli.md 4.18).
 //!
-//! The archive contains only the output of the commands in `SOURCES`. Each runs as a process of its own, so that a hung daemon,
-//! Docker or kernel call costs only its own file.
+//! The archive contains only the output of the commands in `SOURCES`. Each runs as a process of its
+//! own, so that a hung daemon, Docker or kernel call costs only its own file.
 
 mod capture;
 mod redact;
@@ -16,13 +16,14 @@ use futures_util::future::join_all;
 use tokio::process::Command;
 use weave_client::{Env, Failure};
 
-use capture::{Ending, capture};
+use capture::{CommandEnding, capture};
 use redact::Redactor;
 
 /// Files of the archive, each with the command that prints it.
 ///
-/// No command may print secrets by design. That rules out environments, command lines (which the kernel's log and
-/// `systemctl status` show), configuration and data files, `docker info`, `docker inspect`, and the contents of BPF maps.
+/// No command may print secrets by design. That rules out environments, command lines (which the
+/// kernel's log and `systemctl status` show), configuration and data files, `docker info`, `docker
+/// inspect`, and the contents of BPF maps.
 #[rustfmt::skip]
 const SOURCES: &[(&str, &str)] = &[
     ("version.txt", "weave version --verbose"),
@@ -58,7 +59,8 @@ const SOURCES: &[(&str, &str)] = &[
     ("kernel/settings.txt", r"sysctl --all --pattern \.(forwarding|rp_filter|disable_ipv6|gc_thresh3|nf_conntrack_(count|max)|bridge-nf-call-.*)$"),
 ];
 
-/// Commands that stop waiting for a hung daemon after 5 s, and then print what they know without it.
+/// Commands that stop waiting for a hung daemon after 5 s, and then print what they know without
+/// it.
 const SELF_LIMITED: [&str; 2] = ["weave version --verbose", "weave options"];
 /// Shortest time limit for those commands.
 const MIN_SELF_LIMITED: Duration = Duration::from_secs(30);
@@ -89,15 +91,16 @@ pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
     let mut gaps = Vec::new();
     for ((name, line), (output, ending)) in SOURCES.iter().zip(join_all(captures).await) {
         // Findings are what `doctor` is asked for.
-        let has_findings = *line == "weave doctor" && matches!(ending, Ending::Failed(1 | 2));
+        let has_findings =
+            *line == "weave doctor" && matches!(ending, CommandEnding::Failed(1 | 2));
         let ending = if has_findings {
-            Ending::Complete
+            CommandEnding::Complete
         } else {
             ending
         };
 
         let output = redactor.redact(&output);
-        if ending != Ending::Complete {
+        if ending != CommandEnding::Complete {
             gaps.push(format!("{name}: {}", ending.reason(&output)));
         }
         index.push(format!("{name}: {ending}\n    {line}\n"));

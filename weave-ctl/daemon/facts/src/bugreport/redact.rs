@@ -1,4 +1,5 @@
-//! Removes secrets that a user has put in the wrong place, such as a token given as a peer, and that messages then quote.
+//! Removes secrets that a user has put in the wrong place, such as a token given as a peer, and
+//! that messages then quote.
 
 use std::cmp::Reverse;
 use std::fs;
@@ -11,7 +12,8 @@ const REDACTED: &str = "[redacted]";
 /// A shorter password may be part of ordinary text, where the gaps would give it away.
 const MIN_PASSWORD_LENGTH: usize = 10;
 
-/// Forms of secrets. The first group, and the second if there is one, are the text around the secret.
+/// Forms of secrets. The first group, and the second if there is one, are the text around the
+/// secret.
 const PATTERNS: [&str; 7] = [
     r"((?i-u:WEAVE[0-9]+-|WEAVE-RECOVERY-))[A-Za-z0-9_-]{32,}",
     r#"(://)[^ \n"]+(@)"#,

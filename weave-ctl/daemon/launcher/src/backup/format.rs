@@ -1,16 +1,16 @@
-//! The backup file (control.md 8.8): the line `weave-backup VERSION SHA256`, and one JSON object. It is not compressed, so
-//! its size bounds the work of reading it.
+//! The backup file (control.md 8.8): the line `weave-backup VERSION SHA256`, and one JSON object.
+//! It is not compressed, so its size bounds the work of reading it.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 use serde::{Deserialize, Serialize};
-use weave_daemon::store::{Snapshot, VERSION};
+use weave_daemon::store::{StoreSnapshot, VERSION};
 use weave_membership::roster::{Credentials, Hex};
 use weave_types::file_names::PASSWORD_FILES;
 use zeroize::Zeroizing;
 
-use crate::launch::layers::Layers;
+use crate::launch::layers::ConfigLayers;
 
 const MAGIC: &[u8] = b"weave-backup ";
 /// Maximum size of a backup, in bytes.
@@ -19,8 +19,8 @@ const MAX_SIZE: usize = 64 << 20;
 /// Everything that a host needs to come back.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Backup {
-    pub(super) store: Snapshot,
-    pub(super) options: Layers,
+    pub(super) store: StoreSnapshot,
+    pub(super) options: ConfigLayers,
     /// Key and roster, without the invitations.
     pub(super) credentials: Option<Credentials>,
     /// Content of the [`PASSWORD_FILES`], by name.
@@ -115,7 +115,8 @@ pub(super) fn is_foreign(file: impl Read) -> bool {
         || !MAGIC.starts_with(&start)
 }
 
-/// Returns whether a name is that of a file which the daemon would read from the policy directory itself.
+/// Returns whether a name is that of a file which the daemon would read from the policy directory
+/// itself.
 pub(super) fn is_policy_file(name: &str) -> bool {
     let is_plain = name.len() <= 255 && !name.starts_with('.') && !name.contains(['/', '\0']);
     is_plain && matches!(name.rsplit_once('.'), Some((_, "yaml" | "yml" | "json")))

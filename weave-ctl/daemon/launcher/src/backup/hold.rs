@@ -11,8 +11,8 @@ use crate::{Env, Failure, Outcome, out};
 
 /// Exit status if the host is still on hold.
 const ON_HOLD: u8 = 2;
-/// Time for which the command waits for other hosts, which the user may just have started. Those that dial this one do so
-/// every 6 s.
+/// Time for which the command waits for other hosts, which the user may just have started. Those
+/// that dial this one do so every 6 s.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that the daemon gets to end the hold by itself after the last answer.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// What the user vouches for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Confirmation {
+pub enum RestoreConfirmation {
     /// Nothing: only other hosts can end the hold.
     None,
     /// No host that this one trusts was revoked.
@@ -34,15 +34,17 @@ pub enum Confirmation {
 /// Waits for the other hosts, and ends the hold if the user's confirmation is enough for that.
 ///
 /// # Errors
-/// If no daemon answers, this host is revoked or a clone, it stays on hold, or a container stays disconnected.
-pub async fn finish(confirmation: Confirmation, env: &Env) -> Outcome {
+/// If no daemon answers, this host is revoked or a clone, it stays on hold, or a container stays
+/// disconnected.
+pub async fn finish(confirmation: RestoreConfirmation, env: &Env) -> Outcome {
     let mut env = env.clone();
     env.follow_daemon();
 
     progress("Waiting for the other hosts to answer...");
     if let Some(hold) = wait(&env).await? {
-        let force = confirmation == Confirmation::MembersAndLosses;
-        let is_enough = force || (confirmation == Confirmation::Members && !hold.needs_force());
+        let force = confirmation == RestoreConfirmation::MembersAndLosses;
+        let is_enough =
+            force || (confirmation == RestoreConfirmation::Members && !hold.needs_force());
         if !is_enough {
             let text = format!(
                 "WARNING: {hold}.\nMeanwhile its containers are disconnected.\nNext: {}.",

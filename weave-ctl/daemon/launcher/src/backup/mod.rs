@@ -1,4 +1,5 @@
-//! `weave backup` and `weave restore` (control.md 8.8). Both work on the files, so they need no daemon.
+//! `weave backup` and `weave restore` (control.md 8.8). Both work on the files, so they need no
+//! daemon.
 
 mod format;
 mod hold;
@@ -10,16 +11,16 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use format::{Backup, is_policy_file};
-pub use hold::{Confirmation, finish};
+pub use hold::{RestoreConfirmation, finish};
 pub(crate) use restore::check_not_interrupted;
 pub use restore::restore;
 use weave_daemon::host_key;
-use weave_daemon::store::{self, Snapshot};
+use weave_daemon::store::{self, StoreSnapshot};
 use weave_types::file::replace_durably;
 use weave_types::file_names::{PASSWORD, PASSWORD_FILES};
 use weave_types::paths::absolute;
 
-use crate::launch::layers::Layers;
+use crate::launch::layers::ConfigLayers;
 use crate::launch::saved;
 use crate::{Env, Failure, Outcome, need_root, out};
 
@@ -68,7 +69,7 @@ fn collect(env: &Env) -> Result<Backup, Failure> {
 
     let directories = options.directories(&env.paths);
     // The store is read first: the roster must know the signers of all its records.
-    let store = Snapshot::take(&store_file(&options, env)?).map_err(Failure::error)?;
+    let store = StoreSnapshot::take(&store_file(&options, env)?).map_err(Failure::error)?;
 
     let mut credentials = host_key::load(&directories).map_err(|error| failure!("{error:#}"))?;
     match &mut credentials {
@@ -96,7 +97,7 @@ fn collect(env: &Env) -> Result<Backup, Failure> {
 }
 
 /// Returns the data file of a host with these options.
-fn store_file(options: &Layers, env: &Env) -> Result<PathBuf, Failure> {
+fn store_file(options: &ConfigLayers, env: &Env) -> Result<PathBuf, Failure> {
     let data_dir = options.config()?.data_dir;
     Ok(data_dir
         .as_ref()
@@ -125,7 +126,8 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = entry.path();
 
-        // The daemon ignores a file that other users can change, and a restore must not make it root's.
+        // The daemon ignores a file that other users can change, and a restore must not make it
+        // root's.
         if is_policy_file(&name)
             && path.is_file()
             && weave_config::file::check_trusted(&path).is_ok()

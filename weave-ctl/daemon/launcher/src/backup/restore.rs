@@ -1,4 +1,5 @@
-//! Writes a backup to this host. All checks come first; a marker keeps the daemon from starting until the last file is written.
+//! Writes a backup to this host. All checks come first; a marker keeps the daemon from starting
+//! until the last file is written.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IsTerminal as _};
@@ -8,10 +9,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use weave_client::presence;
 use weave_daemon::host_key;
-use weave_daemon::restore::{Interfaces, merge};
+use weave_daemon::restore::{PresentInterfaces, merge};
 use weave_daemon::saved_password::SavedPassword;
-use weave_daemon::store::{Snapshot, StoreError};
-use weave_linux::process::lock::Lock;
+use weave_daemon::store::{StoreError, StoreSnapshot};
+use weave_linux::process::lock::DaemonLock;
 use weave_membership::roster::Credentials;
 use weave_types::file::{replace_durably, replace_private};
 
@@ -34,10 +35,12 @@ pub(crate) fn check_not_interrupted(paths: &Paths) -> Outcome {
     Ok(())
 }
 
-/// Restores this host from a file, or for `-` from standard input, and starts the daemon. The host is then on hold.
+/// Restores this host from a file, or for `-` from standard input, and starts the daemon. The host
+/// is then on hold.
 ///
 /// # Errors
-/// If the backup is invalid or does not fit this host, a daemon runs, the disk fails, or the daemon does not start.
+/// If the backup is invalid or does not fit this host, a daemon runs, the disk fails, or the daemon
+/// does not start.
 pub fn restore(file: &Path, env: &Env) -> Outcome {
     need_root()?;
 
@@ -49,7 +52,7 @@ pub fn restore(file: &Path, env: &Env) -> Outcome {
     {
         bail!("weave is running. Run 'weave stop' first.");
     }
-    let no_daemon = Lock::acquire(&env.paths.run_dir).map_err(Failure::error)?;
+    let no_daemon = DaemonLock::acquire(&env.paths.run_dir).map_err(Failure::error)?;
 
     let backup = combine_with_host(backup, env).map_err(unchanged)?;
     write(&backup, env)?;
@@ -83,7 +86,7 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     let config = options.config()?;
     let directories = options.directories(&env.paths);
 
-    let local_store = match Snapshot::take(&store_file(options, env)?) {
+    let local_store = match StoreSnapshot::take(&store_file(options, env)?) {
         Err(error @ StoreError::Version(..)) => return Err(Failure::error(error)),
         // A missing or damaged file is the usual reason for a restore.
         taken => taken.ok(),
@@ -121,7 +124,7 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
         backup.policies.clear();
     }
 
-    let interfaces = block_on(async { Ok(Interfaces::find(&config.weave_bridge).await?) })?;
+    let interfaces = block_on(async { Ok(PresentInterfaces::find(&config.weave_bridge).await?) })?;
     backup.store = merge(
         backup.store,
         local_store,
@@ -132,7 +135,7 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     Ok(backup)
 }
 
-fn peer_name_in(store: &Snapshot) -> Option<weave_types::name::PeerName> {
+fn peer_name_in(store: &StoreSnapshot) -> Option<weave_types::name::PeerName> {
     Some(store.load().ok()?.identity?.name)
 }
 
@@ -216,7 +219,8 @@ fn write_config(backup: &Backup, file: &Path) -> anyhow::Result<()> {
     write_file(file, text.as_bytes(), 0o644)
 }
 
-/// Writes the policy files to `aside`. In the policy directory, they would replace the whole cluster's newer policies.
+/// Writes the policy files to `aside`. In the policy directory, they would replace the whole
+/// cluster's newer policies.
 fn write_policies(backup: &Backup, aside: &Path, policy_dir: &Path) -> anyhow::Result<()> {
     if backup.policies.is_empty() {
         return Ok(());
@@ -227,7 +231,8 @@ fn write_policies(backup: &Backup, aside: &Path, policy_dir: &Path) -> anyhow::R
         write_file(&aside.join(name), text.as_bytes(), 0o644)?;
     }
 
-    // An empty directory would withdraw this host's policies, while a missing one leaves them in force.
+    // An empty directory would withdraw this host's policies, while a missing one leaves them in
+    // force.
     let _ = fs::remove_dir(policy_dir);
     note(&format!(
         "NOTE: the backup's policy files are in {}. Compare them with 'weave policy list', and move them to {}.",

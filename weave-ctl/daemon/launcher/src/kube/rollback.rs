@@ -1,10 +1,13 @@
-//! `weave kube --rollback`: the pod of the DaemonSet `weave-rollback`, which gives its node back to Weave Net when a pod of
-//! Weave Net appears there (control.md 5.6). It doesn't need weave's daemon, so it also works if that has crashed.
+//! `weave kube --rollback`: the pod of the DaemonSet `weave-rollback`, which gives its node back to
+//! Weave Net when a pod of Weave Net appears there (control.md 5.6). It doesn't need weave's
+//! daemon, so it also works if that has crashed.
 //!
 //! The node changes hands in two steps:
 //!
-//! 1. weave's forwarding is removed, and Weave Net gets the current addresses, without which it refuses to start.
-//! 2. weave's policy filters stay until `weave-npc` isolates the same pods, because that starts with all pods open.
+//! 1. weave's forwarding is removed, and Weave Net gets the current addresses, without which it
+//!    refuses to start.
+//! 2. weave's policy filters stay until `weave-npc` isolates the same pods, because that starts
+//!    with all pods open.
 //!
 //! Each step can be repeated, and the node itself shows which one is due.
 
@@ -16,19 +19,19 @@ use futures_util::StreamExt as _;
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use tokio::signal::unix::{SignalKind, signal};
 use weave_cni::directories::CONF_DIR;
-use weave_compat::data::{self, Export, History, placeholder};
-use weave_kube::api::{Api, cause};
+use weave_compat::data::{self, ExportedStateFile, HostHistory, placeholder};
+use weave_kube::api::{KubeApi, cause};
 use weave_kube::objects::{
     Container, DAEMON_CONTAINER, DAEMON_SET, NPC_CONTAINER, NetworkPolicy, Pod,
 };
-use weave_kube::settings::Settings;
-use weave_linux::bandwidth::{self, Limits};
+use weave_kube::settings::KubeSettings;
+use weave_linux::bandwidth::{self, BandwidthLimits};
 use weave_linux::bridge::is_port;
 use weave_linux::firewall::mesh_ports;
 use weave_linux::firewall::weave_npc::NpcRules;
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_linux::migration::WeaveNetMode;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_linux::{Netlink, migration};
 use weave_overlay::fastdp::attach;
 use weave_overlay::policy::{guard_exit, pins};
@@ -44,13 +47,13 @@ const BPF_FS: &str = "/sys/fs/bpf";
 
 /// Result of one look at the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
+enum RollbackProgress {
     /// Nothing is to be done until a pod changes.
     Idle,
     /// Work remains.
     Waiting,
-    /// `weave-npc` seems to have caught up. A second look has to confirm that, because it takes several commands to enter
-    /// one pod into its sets.
+    /// `weave-npc` seems to have caught up. A second look has to confirm that, because it takes
+    /// several commands to enter one pod into its sets.
     Confirming,
 }
 
@@ -63,10 +66,10 @@ pub async fn run(env: &Env) -> Outcome {
     check_node().map_err(failed)?;
 
     let mut terminated = signal(SignalKind::terminate()).map_err(failed)?;
-    let rollback = Rollback {
+    let rollback = NodeRollback {
         env,
-        node: Settings::from_env().map_err(failed)?.node,
-        api: Api::new().await.map_err(failed)?,
+        node: KubeSettings::from_env().map_err(failed)?.node,
+        api: KubeApi::new().await.map_err(failed)?,
         nl: Netlink::current().await?,
     };
     let mut changes = rollback.api.watch_own_pods(&rollback.node);
@@ -80,7 +83,8 @@ pub async fn run(env: &Env) -> Outcome {
     }
 }
 
-/// Finds what the Node object doesn't show. `kubectl weave migrate` starts this pod before it touches Weave Net.
+/// Finds what the Node object doesn't show. `kubectl weave migrate` starts this pod before it
+/// touches Weave Net.
 fn check_node() -> Result<()> {
     let is_mounted = statfs(BPF_FS).is_ok_and(|found| found.filesystem_type() == BPF_FS_MAGIC);
     ensure!(
@@ -91,50 +95,50 @@ fn check_node() -> Result<()> {
     Ok(())
 }
 
-struct Rollback<'a> {
+struct NodeRollback<'a> {
     env: &'a Env,
     /// Name of this node.
     node: String,
-    api: Api,
+    api: KubeApi,
     nl: Netlink,
 }
 
-impl Rollback<'_> {
+impl NodeRollback<'_> {
     async fn work_until_idle(&self) {
-        let mut progress = Progress::Idle;
+        let mut progress = RollbackProgress::Idle;
         loop {
             progress = match self.step(progress).await {
-                Ok(Progress::Idle) => return,
+                Ok(RollbackProgress::Idle) => return,
                 Ok(progress) => progress,
                 Err(error) => {
                     note(&format!(
                         "Cannot go back to Weave Net yet: {}",
                         cause(&error)
                     ));
-                    Progress::Waiting
+                    RollbackProgress::Waiting
                 }
             };
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn step(&self, previous: Progress) -> Result<Progress> {
+    async fn step(&self, previous: RollbackProgress) -> Result<RollbackProgress> {
         let paths = &self.env.paths;
         let holds_addresses = placeholder::is_installed(&paths.data_dir);
         if !holds_addresses && !pins::is_enabled(&paths.bpf_dir) {
-            return Ok(Progress::Idle);
+            return Ok(RollbackProgress::Idle);
         }
 
         let pods = self.api.pods_on(&self.node).await?;
         let Some(weave_net) = pods.iter().find(|pod| is_weave_net(pod)) else {
-            return Ok(Progress::Idle);
+            return Ok(RollbackProgress::Idle);
         };
-        let _keeps_daemon_out = Lock::acquire(&paths.run_dir)?;
+        let _keeps_daemon_out = DaemonLock::acquire(&paths.run_dir)?;
 
         if holds_addresses {
             self.hand_over(weave_net).await?;
             note("Weave Net has the current addresses of this node, and can start");
-            return Ok(Progress::Waiting);
+            return Ok(RollbackProgress::Waiting);
         }
 
         let mut policies = self.api.network_policies().await?;
@@ -142,15 +146,15 @@ impl Rollback<'_> {
         let rules = NpcRules::read(self.nl.ns()).await;
         let has_caught_up = weave_net.is_ready() && isolates_all(&rules, &pods, &policies);
         if !has_caught_up {
-            return Ok(Progress::Waiting);
+            return Ok(RollbackProgress::Waiting);
         }
-        if previous != Progress::Confirming {
-            return Ok(Progress::Confirming);
+        if previous != RollbackProgress::Confirming {
+            return Ok(RollbackProgress::Confirming);
         }
 
         self.remove_policy().await?;
         note("weave-npc enforces the network policies, so weave has left this node");
-        Ok(Progress::Idle)
+        Ok(RollbackProgress::Idle)
     }
 
     /// Prepares the node for Weave Net. The data come last, because they let it start.
@@ -187,7 +191,7 @@ impl Rollback<'_> {
             guard_exit(&paths.bpf_dir, migration::CAPTURE)?;
         }
 
-        Export::write(&paths.data_dir, History::HasRun)?;
+        ExportedStateFile::write(&paths.data_dir, HostHistory::HasRun)?;
         Ok(())
     }
 
@@ -206,15 +210,17 @@ impl Rollback<'_> {
         Ok(mesh_ports::clear(self.nl.ns()).await?)
     }
 
-    /// Removes all that [`Self::remove_forwarding`] has left. The pins come last, because they show that work remains.
+    /// Removes all that [`Self::remove_forwarding`] has left. The pins come last, because they show
+    /// that work remains.
     async fn remove_policy(&self) -> Result<()> {
         reset::remove_filters_and_rules(&self.nl, &self.env.bridge).await?;
 
         for port in self.nl.links_where(|link| is_port(&link.name)).await? {
-            bandwidth::set(&self.nl, &port, Limits::default()).await?;
+            bandwidth::set(&self.nl, &port, BandwidthLimits::default()).await?;
 
-            // At the next migration, the mark would look like rules that were lost, and close the pod.
-            Mark::Restricted.set(&self.nl, &port, false).await?;
+            // At the next migration, the mark would look like rules that were lost, and close the
+            // pod.
+            DeviceMark::Restricted.set(&self.nl, &port, false).await?;
         }
 
         Ok(reset::remove(&self.env.paths.bpf_dir)?)
@@ -239,10 +245,11 @@ fn uses_fast_datapath(daemon: &Container) -> bool {
     !has_variable && !has_option
 }
 
-/// Checks that Weave Net will take the peer name under which weave has saved the addresses. It would discard them otherwise.
+/// Checks that Weave Net will take the peer name under which weave has saved the addresses. It
+/// would discard them otherwise.
 ///
-/// Both derive the name from the machine's IDs. But some manifests hide `/etc/machine-id` from Weave Net, and then the names
-/// agree only if weave has inherited its name.
+/// Both derive the name from the machine's IDs. But some manifests hide `/etc/machine-id` from
+/// Weave Net, and then the names agree only if weave has inherited its name.
 fn check_peer_name(daemon: &Container, data_dir: &Path) -> Result<()> {
     let sees_machine_id = daemon
         .volume_mounts

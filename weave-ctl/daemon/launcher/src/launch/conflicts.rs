@@ -1,27 +1,27 @@
-//! Values in the configuration file that are well-formed, but can't work. Flags alone are not refused: scripts for Weave Net
-//! expect the daemon's own warnings and errors.
+//! Values in the configuration file that are well-formed, but can't work. Flags alone are not
+//! refused: scripts for Weave Net expect the daemon's own warnings and errors.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use weave_config::{Layer, Mtu, Origin};
-use weave_daemon::options::{LaunchOptions, Run};
-use weave_docker::engine::Engine;
+use weave_config::{Layer, Mtu, OptionOrigin};
+use weave_daemon::options::{ActivationMode, LaunchOptions};
+use weave_docker::engine::EngineAddress;
 use weave_docker::proxy::ListenAddress;
 use weave_linux::ipv6::MIN_MTU;
 
-use super::options::{Invalid, http_addresses, invalid, split_port};
+use super::options::{InvalidLaunchConfig, http_addresses, invalid, split_port};
 
 const ANY_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 /// Fails at the first conflict in which the file has a part.
-pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), Invalid> {
+pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), InvalidLaunchConfig> {
     let is_in_file = |key: &str| {
         let entry = effective.entries.get(key);
-        entry.is_some_and(|entry| matches!(entry.origin, Origin::File { .. }))
+        entry.is_some_and(|entry| matches!(entry.origin, OptionOrigin::File { .. }))
     };
 
-    if is_in_file("docker-api") && Engine::parse(&options.docker_api).is_none() {
+    if is_in_file("docker-api") && EngineAddress::parse(&options.docker_api).is_none() {
         return Err(invalid(
             &["docker-api"],
             "docker-api must be a unix:// or tcp:// address",
@@ -52,12 +52,12 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
     Ok(())
 }
 
-enum Listener {
+enum ConfiguredListener {
     Tcp(SocketAddr),
     Unix(PathBuf),
 }
 
-impl Listener {
+impl ConfiguredListener {
     /// Returns `None` for an empty address, and for a name that would have to be resolved.
     fn parse(address: &str) -> Option<Self> {
         if address.starts_with('/') {
@@ -90,26 +90,29 @@ fn covers(bound: IpAddr, other: IpAddr) -> bool {
 }
 
 /// Returns the daemon's listeners, each with its option.
-fn listeners(options: &LaunchOptions) -> Vec<(&'static str, Listener)> {
+fn listeners(options: &LaunchOptions) -> Vec<(&'static str, ConfiguredListener)> {
     let config = &options.config;
     let mesh = SocketAddr::new(config.host.unwrap_or(ANY_ADDRESS), config.port);
-    let mut all = vec![("port", Listener::Tcp(mesh))];
+    let mut all = vec![("port", ConfiguredListener::Tcp(mesh))];
 
     for (key, address) in http_addresses(config) {
-        all.extend(Listener::parse(address).map(|listener| (key, listener)));
+        all.extend(ConfiguredListener::parse(address).map(|listener| (key, listener)));
     }
     if let Some(address) = options.dns.as_ref().and_then(|dns| dns.listen) {
-        all.push(("dns-listen-address", Listener::Tcp(address.into())));
+        all.push((
+            "dns-listen-address",
+            ConfiguredListener::Tcp(address.into()),
+        ));
     }
 
-    if options.proxy.run != Run::Off {
+    if options.proxy.run != ActivationMode::Off {
         let parsed = options
             .proxy
             .places
             .iter()
             .filter_map(|(_, place)| match place {
-                ListenAddress::Tcp(address) => Listener::parse(address),
-                ListenAddress::Unix(path) => Some(Listener::Unix(path.clone())),
+                ListenAddress::Tcp(address) => ConfiguredListener::parse(address),
+                ListenAddress::Unix(path) => Some(ConfiguredListener::Unix(path.clone())),
                 ListenAddress::Inherited(_) => None,
             });
         all.extend(parsed.map(|listener| ("proxy-listen", listener)));

@@ -9,7 +9,7 @@ use weave_daemon::options::DnsOptions;
 use weave_dns_server::answer::LocalDomain;
 use weave_types::hostname::Hostname;
 
-use super::options::{Invalid, invalid};
+use super::options::{InvalidLaunchConfig, invalid};
 
 /// Start of Weave Net's messages about these options.
 const CANNOT_START: &str = "Unable to start dns server";
@@ -18,7 +18,7 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// Checks the options; `None` if WeaveDNS is disabled.
-pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
+pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, InvalidLaunchConfig> {
     if config.no_dns {
         return Ok(None);
     }
@@ -47,7 +47,8 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
     } else if path.exists() || config.resolv_conf == RESOLV_CONF {
         (Some(path), None)
     } else {
-        // A path that does not exist here may come from a script for Weave Net 2, which ran in a container.
+        // A path that does not exist here may come from a script for Weave Net 2, which ran in a
+        // container.
         (Some(RESOLV_CONF.into()), Some(path))
     };
 
@@ -67,12 +68,12 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
     }))
 }
 
-fn invalid_domain(why: String) -> Invalid {
+fn invalid_domain(why: String) -> InvalidLaunchConfig {
     let reason = format!("{why}. Set dns-domain to a name such as weave.local.");
     invalid(&["dns-domain"], reason).in_weave_net(format!("{CANNOT_START}: {why}"))
 }
 
-fn invalid_listen_address(text: &str) -> Invalid {
+fn invalid_listen_address(text: &str) -> InvalidLaunchConfig {
     let why = format!(
         "invalid DNS listen address \"{text}\": give an IPv4 address and a port, like 172.17.0.1:53"
     );

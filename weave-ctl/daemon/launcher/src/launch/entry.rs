@@ -1,6 +1,9 @@
 //! `weave init` and `weave join` (cli.md 4.18): a launch that first gives this host a key.
 //!
-//! `init` creates a cluster with this host as its admin, and `join` redeems a token at the host that issued it. Both can be repeated safely: if the daemon already runs, they only check that it is in the right cluster with the requested options. The exception is `init` in a cluster with a password, which moves it to host keys.
+//! `init` creates a cluster with this host as its admin, and `join` redeems a token at the host
+//! that issued it. Both can be repeated safely: if the daemon already runs, they only check that it
+//! is in the right cluster with the requested options. The exception is `init` in a cluster with a
+//! password, which moves it to host keys.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -11,21 +14,22 @@ use futures_util::future::{TryFutureExt as _, select_ok};
 use weave_api_types::hosts;
 use weave_api_types::v1::cluster::InitCluster;
 use weave_client::output::progress;
-use weave_config::{Layer, Origin};
+use weave_config::{Layer, OptionOrigin};
 use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
-use weave_linux::process::lock::Lock;
-use weave_membership::roster::token::{DamagedToken, TOKEN_PREFIX, Token};
-use weave_membership::roster::{Applicant, Credentials, Role, Roster, SecretKey};
+use weave_linux::process::lock::DaemonLock;
+use weave_membership::roster::token::{DamagedToken, JoinToken, TOKEN_PREFIX};
+use weave_membership::roster::{Applicant, Credentials, HostRole, Roster, SecretKey};
 use weave_node_handle::peer_names;
-use weave_transport::{self as transport, Issuer};
+use weave_transport::{self as transport, IssuerConnection};
 
-use super::layers::Layers;
+use super::layers::ConfigLayers;
 use super::{Flags, LaunchArgs, RUNNING, range, saved};
 use crate::trust::{read_secret, recovery_text, secret_of};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out};
 
-/// Time that a daemon which has just started gets to obtain its lease, and the interval at which that is checked.
+/// Time that a daemon which has just started gets to obtain its lease, and the interval at which
+/// that is checked.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEASE_POLL: Duration = Duration::from_millis(200);
 
@@ -42,18 +46,18 @@ pub struct StartArgs {
 }
 
 /// Way in which a host gets its key.
-pub(crate) enum Entry {
+pub(crate) enum ClusterEntryMode {
     Create,
-    Join(Token),
+    Join(JoinToken),
     /// The host has joined before, and no longer has the token.
     Rejoin,
 }
 
 impl StartArgs {
     /// Returns the configuration that this command asks for.
-    fn layers(&self, env: &Env) -> Result<Layers, Failure> {
+    fn layers(&self, env: &Env) -> Result<ConfigLayers, Failure> {
         let flags = &self.flags.layer;
-        let mut layers = Layers::current(env)?;
+        let mut layers = ConfigLayers::current(env)?;
 
         if flags.describe().contains(TOKEN_PREFIX) {
             bail!("The option before the token needs a value.");
@@ -79,15 +83,16 @@ impl StartArgs {
         Ok(layers)
     }
 
-    fn launch(self, env: &Env, entry: &Entry, lock: File) -> Outcome {
+    fn launch(self, env: &Env, entry: &ClusterEntryMode, lock: File) -> Outcome {
         let mut args = LaunchArgs::new(self.flags, self.foreground);
         // Without the token, only the saved peers lead to the cluster.
-        args.mode.resume = matches!(entry, Entry::Rejoin);
+        args.mode.resume = matches!(entry, ClusterEntryMode::Rejoin);
         super::start::run(args, env, &[], Some(entry), Some(lock))
     }
 }
 
-/// Waits for any other command that starts the daemon, so that the host gets only one key, password and supervisor.
+/// Waits for any other command that starts the daemon, so that the host gets only one key, password
+/// and supervisor.
 pub(crate) fn wait_for_other_commands(env: &Env) -> Result<File, Failure> {
     let run_dir = &env.paths.run_dir;
     fs::create_dir_all(run_dir)
@@ -96,12 +101,12 @@ pub(crate) fn wait_for_other_commands(env: &Env) -> Result<File, Failure> {
 }
 
 /// Fails unless the daemon runs with the configuration that is `wanted`.
-fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
+fn check_unchanged(wanted: &ConfigLayers, env: &Env) -> Outcome {
     let running = saved::read(&env.paths)?.unwrap_or_default();
     let mut changes = wanted.changes_since(&running)?;
     // While a daemon runs, WEAVE_HTTP_ADDR only says how to reach it.
     changes.entries.retain(|key, entry| {
-        key != "http-addr" || !matches!(entry.origin, Origin::Variable { .. })
+        key != "http-addr" || !matches!(entry.origin, OptionOrigin::Variable { .. })
     });
     let changes = changes.describe();
     if changes.is_empty() {
@@ -133,14 +138,15 @@ fn running_cluster(env: &Env) -> Result<Option<hosts::Cluster>, Failure> {
 /// Creates a cluster, or moves a running one from its password to host keys.
 ///
 /// # Errors
-/// If the options are invalid or differ from the running daemon's, the host belongs to another cluster, or the start fails.
+/// If the options are invalid or differ from the running daemon's, the host belongs to another
+/// cluster, or the start fails.
 pub fn init(start: StartArgs, env: &Env) -> Outcome {
     need_root()?;
     let lock = wait_for_other_commands(env)?;
     let layers = start.layers(env)?;
 
-    if Lock::holder(&env.paths.run_dir).is_none() {
-        return start.launch(env, &Entry::Create, lock);
+    if DaemonLock::holder(&env.paths.run_dir).is_none() {
+        return start.launch(env, &ClusterEntryMode::Create, lock);
     }
 
     check_unchanged(&layers, env)?;
@@ -176,7 +182,7 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     need_root()?;
     let layers = start.layers(env)?;
     let entry = match token_argument(words)? {
-        Some(token) => Entry::Join(token),
+        Some(token) => ClusterEntryMode::Join(token),
         None => read_token(&layers, env)?,
     };
 
@@ -184,12 +190,12 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     let lock = wait_for_other_commands(env)?;
     // Another `join` may have saved the cluster's settings meanwhile.
     let layers = start.layers(env)?;
-    if Lock::holder(&env.paths.run_dir).is_none() {
+    if DaemonLock::holder(&env.paths.run_dir).is_none() {
         return start.launch(env, &entry, lock);
     }
 
     let cluster = running_cluster(env)?;
-    if let Entry::Join(token) = &entry
+    if let ClusterEntryMode::Join(token) = &entry
         && cluster.is_none_or(|cluster| cluster.fingerprint != token.cluster.to_string())
     {
         let text = "weave is already running, in another cluster. 'weave status' shows it; to leave it, run 'weave reset', or 'weave stop' if it has no host keys.";
@@ -202,7 +208,8 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Fails if the running daemon is that of an ephemeral host which gets no lease, and so may have been removed.
+/// Fails if the running daemon is that of an ephemeral host which gets no lease, and so may have
+/// been removed.
 fn check_lease(env: &Env) -> Outcome {
     let deadline = Instant::now() + LEASE_TIMEOUT;
     while let Some(lease) = running_cluster(env)?.and_then(|cluster| cluster.lease)
@@ -221,7 +228,7 @@ fn check_lease(env: &Env) -> Outcome {
 }
 
 /// Returns the token among the arguments, which may be all words of the line that `invite` prints.
-fn token_argument(words: &[String]) -> Result<Option<Token>, Failure> {
+fn token_argument(words: &[String]) -> Result<Option<JoinToken>, Failure> {
     let words: Vec<_> = words
         .iter()
         .skip_while(|word| COMMAND_WORDS.contains(&word.as_str()))
@@ -241,8 +248,9 @@ fn token_argument(words: &[String]) -> Result<Option<Token>, Failure> {
     }
 }
 
-/// Reads the token from its file, or from standard input. A member may have deleted or emptied the file.
-fn read_token(layers: &Layers, env: &Env) -> Result<Entry, Failure> {
+/// Reads the token from its file, or from standard input. A member may have deleted or emptied the
+/// file.
+fn read_token(layers: &ConfigLayers, env: &Env) -> Result<ClusterEntryMode, Failure> {
     let file = layers
         .config()?
         .token_file
@@ -262,11 +270,11 @@ fn read_token(layers: &Layers, env: &Env) -> Result<Entry, Failure> {
             "NOTE: there is no token in {}, so this host stays in its cluster.",
             file.display()
         ));
-        return Ok(Entry::Rejoin);
+        return Ok(ClusterEntryMode::Rejoin);
     }
 
     let text = read_secret(file.as_deref(), "token")?;
-    parse_invitation(&text).map(Entry::Join)
+    parse_invitation(&text).map(ClusterEntryMode::Join)
 }
 
 fn is_missing_or_empty(path: &Path) -> bool {
@@ -276,7 +284,8 @@ fn is_missing_or_empty(path: &Path) -> bool {
     }
 }
 
-/// Checks each argument that contains a token. The parser would take an invitation that begins with `--` for a flag.
+/// Checks each argument that contains a token. The parser would take an invitation that begins with
+/// `--` for a flag.
 ///
 /// # Errors
 /// If a token is damaged, or comes with other words.
@@ -288,7 +297,7 @@ pub fn check_invitations(args: &[String]) -> Outcome {
 }
 
 /// Parses a token, or the whole line that `invite` prints.
-fn parse_invitation(text: &str) -> Result<Token, Failure> {
+fn parse_invitation(text: &str) -> Result<JoinToken, Failure> {
     let mut words = text
         .split_whitespace()
         .skip_while(|word| COMMAND_WORDS.contains(word));
@@ -310,7 +319,7 @@ fn print_recovery_key(key: &SecretKey) {
     ));
 }
 
-impl Entry {
+impl ClusterEntryMode {
     /// Returns the settings that the cluster has so far, and tells the user.
     pub(super) fn settings(&self) -> Result<Layer, Failure> {
         let mut layer = Layer::default();
@@ -318,7 +327,7 @@ impl Entry {
             return Ok(layer);
         };
         for setting in &token.settings {
-            layer.set(setting.name(), &[setting.value()], Origin::Cluster)?;
+            layer.set(setting.name(), &[setting.value()], OptionOrigin::Cluster)?;
         }
 
         // `init` sets the default subnet by itself.
@@ -331,7 +340,8 @@ impl Entry {
         Ok(layer)
     }
 
-    /// Gives this host a key and saves it. Returns the peers to dial. After an error nothing has changed.
+    /// Gives this host a key and saves it. Returns the peers to dial. After an error nothing has
+    /// changed.
     pub(super) fn enter(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
         let failed = |error: anyhow::Error| failure!("ERROR: {error:#}");
         let directories = &options.saved_password.directories;
@@ -348,7 +358,7 @@ impl Entry {
                 return Ok(vec![token.addresses.join(",")]);
             }
             (Self::Rejoin, _) => return Ok(Vec::new()),
-            (Self::Create, Some((own, _))) if own.role == Role::Admin => {
+            (Self::Create, Some((own, _))) if own.role == HostRole::Admin => {
                 note(
                     "NOTE: this host has already created its cluster, so the recovery key that was printed then stays valid.",
                 );
@@ -396,16 +406,18 @@ impl Entry {
         let (roster, address) = block_on(redeem(token, &key, host, options))?;
         save(roster)?;
 
-        // All addresses make one direct peer, so that the host finds the issuer from other places too.
+        // All addresses make one direct peer, so that the host finds the issuer from other places
+        // too.
         let mut addresses = token.addresses.clone();
         addresses.sort_by_key(|other| *other != address);
         Ok(vec![addresses.join(",")])
     }
 }
 
-/// Finds the issuer at any of its addresses, and uses the token there. Returns the roster, and that address.
+/// Finds the issuer at any of its addresses, and uses the token there. Returns the roster, and that
+/// address.
 async fn redeem(
-    token: &Token,
+    token: &JoinToken,
     key: &SecretKey,
     host: Applicant,
     options: &LaunchOptions,
@@ -416,7 +428,10 @@ async fn redeem(
         range::check_host(options, peer.addr.ip())?;
         let stream = transport::dial(peer.addr, options.config.host).await?;
         range::check_host(options, stream.local_addr()?.ip())?;
-        Ok((Issuer::meet(stream, token, key).await?, address.clone()))
+        Ok((
+            IssuerConnection::meet(stream, token, key).await?,
+            address.clone(),
+        ))
     };
 
     let failed = |error| errors.borrow_mut().push(format!("  {error}\n"));

@@ -5,7 +5,7 @@ use std::error::Error as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use serde::{Deserialize, Serialize};
 use weave_compat::flags as other_flags;
-use weave_config::{Config, Layer, NotBoolean, Origin, accept_boolean_value, choices_hint};
+use weave_config::{Config, Layer, NotBoolean, OptionOrigin, accept_boolean_value, choices_hint};
 use weave_membership::roster::token::TOKEN_PREFIX;
 use weave_mesh::crypto::Password;
 
@@ -25,8 +25,8 @@ pub struct LaunchArgs {
     /// Whether the caller reports the result.
     #[arg(skip)]
     pub(super) is_quiet: bool,
-    /// Password that encrypts traffic between hosts; the same on all hosts (WEAVE_PASSWORD). It is briefly visible to
-    /// all users of this host: the variable and --password-file are safer
+    /// Password that encrypts traffic between hosts; the same on all hosts (WEAVE_PASSWORD). It is
+    /// briefly visible to all users of this host: the variable and --password-file are safer
     #[arg(long, allow_hyphen_values = true)]
     pub(super) password: Option<Password>,
     #[command(flatten)]
@@ -51,7 +51,8 @@ pub struct LaunchArgs {
 #[derive(Debug, Clone, Default, clap::Args, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Mode {
-    /// Run without a password although this host has had one; everyone who reaches its port can then join
+    /// Run without a password although this host has had one; everyone who reaches its port can
+    /// then join
     #[arg(long)]
     pub(super) no_password: bool,
     /// Use the peers and the options of the last launch; options given here replace those
@@ -72,7 +73,7 @@ pub(crate) struct Mode {
 #[derive(Debug, Clone, Default)]
 pub struct Flags {
     pub(crate) layer: Layer,
-    pub(crate) other: other_flags::Found,
+    pub(crate) other: other_flags::LegacyFlagFindings,
 }
 
 impl clap::Args for Flags {
@@ -131,17 +132,18 @@ impl LaunchArgs {
     }
 
     /// Returns who keeps the settings of this daemon, if that is Kubernetes or Docker.
-    pub(super) fn manager(&self) -> Option<Origin> {
+    pub(super) fn manager(&self) -> Option<OptionOrigin> {
         if self.mode.kubernetes {
-            return Some(Origin::Kubernetes);
+            return Some(OptionOrigin::Kubernetes);
         }
         self.flags
             .layer
             .value("plugin-v2")
-            .map(|_| Origin::DockerPlugin)
+            .map(|_| OptionOrigin::DockerPlugin)
     }
 
-    /// Returns whether a token stands in the place of a peer, where it would be logged and looked up in DNS.
+    /// Returns whether a token stands in the place of a peer, where it would be logged and looked
+    /// up in DNS.
     pub(crate) fn has_token(&self) -> bool {
         self.mode
             .peers
@@ -156,8 +158,8 @@ impl LaunchArgs {
     }
 }
 
-/// Converts arguments to the form that the parser accepts: old options with one dash get two, and values after `=` lose
-/// their quotes. Arguments after `--` stay as they are.
+/// Converts arguments to the form that the parser accepts: old options with one dash get two, and
+/// values after `=` lose their quotes. Arguments after `--` stay as they are.
 pub fn normalised(args: &[String]) -> Vec<String> {
     let end_of_options = args
         .iter()
@@ -200,7 +202,8 @@ fn error_context(error: &clap::Error, kind: ContextKind) -> String {
     }
 }
 
-/// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave` script.
+/// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave`
+/// script.
 pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
     // clap shows the flag as `--port <PORT>` or `--no-discovery[=<NO_DISCOVERY>]`.
     let shown = error_context(error, ContextKind::InvalidArg);

@@ -1,11 +1,12 @@
-//! The sources of this host's configuration, in the order of their precedence (docs/reference/configuration.md).
+//! The sources of this host's configuration, in the order of their precedence
+//! (docs/reference/configuration.md).
 
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use weave_config::{Config, FIXED, Layer, Origin, Resolved, file};
+use weave_config::{Config, FIXED, Layer, OptionOrigin, ResolvedConfig, file};
 use weave_daemon::saved_password::SavedPassword;
-use weave_membership::roster::setting::Setting;
+use weave_membership::roster::setting::ClusterSetting;
 use weave_types::address::Cidr;
 use weave_types::network;
 
@@ -14,22 +15,24 @@ use crate::{Env, Failure, Outcome, Paths, note};
 
 /// Everything that configures a host. Each layer overrides those before it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layers {
+pub struct ConfigLayers {
     /// Settings of the cluster, from `init` or from the token with which this host has joined.
     pub(crate) cluster: Layer,
     /// The configuration file.
     pub(crate) file: Layer,
     /// Variables and flags of this and of earlier launches, and `weave options set`.
     pub(crate) given: Layer,
-    /// Settings that Kubernetes, Docker or systemd passes at each start. One that is removed there must not come back.
+    /// Settings that Kubernetes, Docker or systemd passes at each start. One that is removed there
+    /// must not come back.
     pub(crate) managed: Layer,
     /// Whether the host has a key, so that its options alone never start an open cluster.
     pub(crate) has_key: bool,
-    /// Content of the file with which a restart or an unattended start has failed. Only a command tries it again.
+    /// Content of the file with which a restart or an unattended start has failed. Only a command
+    /// tries it again.
     pub(crate) failed_file: Option<Layer>,
 }
 
-impl Layers {
+impl ConfigLayers {
     /// Returns the configuration that `weave launch --resume` would use now.
     ///
     /// # Errors
@@ -45,7 +48,7 @@ impl Layers {
         [&self.cluster, &self.file, &self.given, &self.managed]
     }
 
-    pub(super) fn resolve(&self) -> Result<Resolved, Failure> {
+    pub(super) fn resolve(&self) -> Result<ResolvedConfig, Failure> {
         let resolved = weave_config::resolve(&self.in_order()).map_err(Failure::error)?;
 
         // An option of a later version may protect the host, so it is not dropped silently.
@@ -93,8 +96,8 @@ impl Layers {
         Ok(changes)
     }
 
-    /// Fails if a host that has run with `running` would lose its addresses, its containers or its key, or would silently keep
-    /// its old password.
+    /// Fails if a host that has run with `running` would lose its addresses, its containers or its
+    /// key, or would silently keep its old password.
     pub(crate) fn check_change(&self, running: &Self) -> Outcome {
         for (key, entry) in self.changes_since(running)?.entries {
             if key == "password-file"
@@ -119,7 +122,9 @@ impl Layers {
             let is_implied = key == "host-key" && running.has_key && entry.value != false;
             if FIXED.contains(&key.as_str()) && !is_implied {
                 let origin = match (&entry.origin, running.file.entries.get(&key)) {
-                    (Origin::Default | Origin::Cluster, Some(removed)) => &removed.origin,
+                    (OptionOrigin::Default | OptionOrigin::Cluster, Some(removed)) => {
+                        &removed.origin
+                    }
                     (origin, _) => origin,
                 };
                 bail!(
@@ -131,7 +136,8 @@ impl Layers {
         Ok(())
     }
 
-    /// Returns a note for each line of the file that has no effect, because another value was given.
+    /// Returns a note for each line of the file that has no effect, because another value was
+    /// given.
     pub(crate) fn overridden(&self) -> Vec<String> {
         let mut notes = Vec::new();
         for (key, entry) in &self.file.entries {
@@ -144,8 +150,9 @@ impl Layers {
         notes
     }
 
-    /// Warns about the variables of this command that ask for other values. A restart never applies them, because a package
-    /// upgrade would then take its options from the shell that it happens to run in.
+    /// Warns about the variables of this command that ask for other values. A restart never applies
+    /// them, because a package upgrade would then take its options from the shell that it happens
+    /// to run in.
     pub(crate) fn warn_of_ignored_variables(&self, env: &Env) -> Outcome {
         let effective = self.effective()?;
         for (key, entry) in env.layer()?.entries {
@@ -168,12 +175,16 @@ impl Layers {
         Ok(())
     }
 
-    /// Leaves the upper half of a new cluster's range to named networks, unless a default subnet is given.
+    /// Leaves the upper half of a new cluster's range to named networks, unless a default subnet is
+    /// given.
     pub(super) fn reserve_pool(&mut self) -> Outcome {
         // As on the hosts that join, the pool must outlast a launch without `--resume`.
         if let Some(given) = self.given.entries.get("ipalloc-default-subnet") {
-            self.cluster
-                .set("ipalloc-default-subnet", &[given.text()], Origin::Cluster)?;
+            self.cluster.set(
+                "ipalloc-default-subnet",
+                &[given.text()],
+                OptionOrigin::Cluster,
+            )?;
         }
 
         let config = self.config()?;
@@ -184,7 +195,7 @@ impl Layers {
             self.cluster.set(
                 "ipalloc-default-subnet",
                 &[lower.to_string()],
-                Origin::Cluster,
+                OptionOrigin::Cluster,
             )?;
         }
 
@@ -192,13 +203,13 @@ impl Layers {
     }
 
     /// Returns the settings that an invitation passes on.
-    pub(crate) fn shared(&self) -> Result<Vec<Setting>, Failure> {
+    pub(crate) fn shared(&self) -> Result<Vec<ClusterSetting>, Failure> {
         Ok(self
             .effective()?
             .entries
             .into_iter()
-            .filter(|(_, entry)| entry.origin != Origin::Default)
-            .filter_map(|(key, entry)| Setting::parse(&key, &entry.text()))
+            .filter(|(_, entry)| entry.origin != OptionOrigin::Default)
+            .filter_map(|(key, entry)| ClusterSetting::parse(&key, &entry.text()))
             .collect())
     }
 }
@@ -221,19 +232,19 @@ mod tests {
                 Some("10.32.0.0/12"),
             ),
         ] {
-            let mut layers = Layers::default();
+            let mut layers = ConfigLayers::default();
             layers
                 .given
-                .set(key, &[value.to_owned()], Origin::CommandLine)
+                .set(key, &[value.to_owned()], OptionOrigin::CommandLine)
                 .unwrap();
             layers.reserve_pool().unwrap();
             layers.given = Layer::default();
             let shared = layers.shared().unwrap();
             let subnet = shared
                 .iter()
-                .find(|one| matches!(one, Setting::DefaultSubnet(_)));
+                .find(|one| matches!(one, ClusterSetting::DefaultSubnet(_)));
             assert_eq!(
-                subnet.map(Setting::value).as_deref(),
+                subnet.map(ClusterSetting::value).as_deref(),
                 expected,
                 "{key}={value}"
             );

@@ -1,31 +1,33 @@
-//! `weave migrate`: replaces Weave Net's container by a daemon with the same options and state (cli.md 4.20).
+//! `weave migrate`: replaces Weave Net's container by a daemon with the same options and state
+//! (cli.md 4.20).
 //!
-//! [`Migration::plan`] reads the container's options and checks them without changing anything. [`Migration::run`] then swaps the daemons, and starts Weave Net again if weave fails to start.
+//! [`Migration::plan`] reads the container's options and checks them without changing anything.
+//! [`Migration::run`] then swaps the daemons, and starts Weave Net again if weave fails to start.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args as _, FromArgMatches as _};
 use weave_api_types::DnsEntry;
-use weave_client::client::{Client, segment};
+use weave_client::client::{DaemonClient, segment};
 use weave_client::within;
 use weave_cni::directories::{BIN_DIR, CONF_DIR};
-use weave_compat::container::Container;
+use weave_compat::container::WeaveNetContainer;
 use weave_compat::data;
-use weave_config::{Layer, Origin};
+use weave_config::{Layer, OptionOrigin};
 use weave_daemon::options::LaunchOptions;
-use weave_docker::{Action, act_on_container, inspect_container};
+use weave_docker::{ContainerAction, act_on_container, inspect_container};
 use weave_linux::Netlink;
 use weave_linux::firewall::weave_net_rules;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_operations::bridges;
 use weave_types::file::replace_private;
 
 use super::flags::{LaunchArgs, flag_error, normalised};
-use super::layers::Layers;
+use super::layers::ConfigLayers;
 use super::options::{checked, for_launch};
 use super::{plan, proxy, start};
-use crate::stop::{self, Purpose};
+use crate::stop::{self, StopPurpose};
 use crate::{Env, Failure, Outcome, block_on, cni, need_root, note};
 
 /// Address that Weave Net's script gives the proxy by default.
@@ -56,20 +58,21 @@ struct WeaveNet {
 }
 
 impl Migration {
-    /// Reads the options of Weave Net's container, and checks them. `changes` are arguments of `launch` that override them.
+    /// Reads the options of Weave Net's container, and checks them. `changes` are arguments of
+    /// `launch` that override them.
     ///
     /// # Errors
     /// If weave can't take the container's place.
     pub fn plan(name: &str, changes: &[String], env: &Env) -> Result<Self, Failure> {
         need_root()?;
-        if Lock::holder(&env.paths.run_dir).is_some() {
+        if DaemonLock::holder(&env.paths.run_dir).is_some() {
             bail!(
                 "weave is already running. If Weave Net's container is left, remove it with 'docker rm -f {name}'."
             );
         }
 
-        let docker = checked(&Layers::current(env)?, env)?.docker_api;
-        let container: Container = block_on(async {
+        let docker = checked(&ConfigLayers::current(env)?, env)?.docker_api;
+        let container: WeaveNetContainer = block_on(async {
             let inspected = inspect_container(&docker, name).await;
             inspected.map_err(|why| failure!("cannot find Weave Net's container: {why}. {MANUAL}."))
         })?;
@@ -127,7 +130,8 @@ impl Migration {
         })
     }
 
-    /// Returns weave's configuration, in the syntax of its file. Defaults and the password are left out.
+    /// Returns weave's configuration, in the syntax of its file. Defaults and the password are left
+    /// out.
     #[must_use]
     pub fn describe(&self) -> String {
         let password = match self.options.password {
@@ -139,8 +143,8 @@ impl Migration {
         for (key, entry) in &self.effective.entries {
             let source = match &entry.origin {
                 _ if key == "peers" => continue,
-                Origin::Default => continue,
-                Origin::CommandLine => String::new(),
+                OptionOrigin::Default => continue,
+                OptionOrigin::CommandLine => String::new(),
                 other => format!("  # {other}"),
             };
             text += &format!("{key} = {}{source}\n", entry.value);
@@ -149,7 +153,8 @@ impl Migration {
         text
     }
 
-    /// Stops Weave Net, starts weave, and removes the container. If weave doesn't start, Weave Net runs again.
+    /// Stops Weave Net, starts weave, and removes the container. If weave doesn't start, Weave Net
+    /// runs again.
     ///
     /// # Errors
     /// If a step fails.
@@ -158,7 +163,7 @@ impl Migration {
         let data_dir = &self.options.paths.data_dir;
         let names = old.save_names(data_dir, env)?;
         if old.is_running {
-            old.act(Action::Stop)?;
+            old.act(ContainerAction::Stop)?;
         }
 
         self.args.is_quiet = true;
@@ -187,18 +192,20 @@ impl Migration {
         clean_up(&old.docker, &old.container)
     }
 
-    /// Completes a migration that was interrupted after the daemon had started. Returns whether there was one.
+    /// Completes a migration that was interrupted after the daemon had started. Returns whether
+    /// there was one.
     ///
     /// # Errors
     /// If Docker doesn't remove the container.
     pub fn finish_interrupted(name: &str, env: &Env) -> Result<bool, Failure> {
         need_root()?;
-        if Lock::holder(&env.paths.run_dir).is_none() {
+        if DaemonLock::holder(&env.paths.run_dir).is_none() {
             return Ok(false);
         }
 
         let docker = stop::plugin_record(env).docker;
-        let found = block_on(async { Ok(inspect_container::<Container>(&docker, name).await) })?;
+        let found =
+            block_on(async { Ok(inspect_container::<WeaveNetContainer>(&docker, name).await) })?;
         if !found.is_ok_and(|old| !old.is_running() && old.settings().is_ok()) {
             return Ok(false);
         }
@@ -209,13 +216,14 @@ impl Migration {
     }
 }
 
-/// Replaces Weave Net's CNI plugin, and removes its container, which Docker would start at the next boot.
+/// Replaces Weave Net's CNI plugin, and removes its container, which Docker would start at the next
+/// boot.
 fn clean_up(docker: &str, container: &str) -> Outcome {
     if let Err(why) = cni::upgrade(Path::new(CONF_DIR), Path::new(BIN_DIR)) {
         note(&format!("WARNING: {why}. Run 'weave-ctl cni install'."));
     }
     block_on(async {
-        let removed = act_on_container(docker, container, Action::Remove).await;
+        let removed = act_on_container(docker, container, ContainerAction::Remove).await;
         removed.map_err(|why| failure!("cannot remove the container {container}: {why}\nweave is running. Finish with 'docker rm {container}'."))
     })
 }
@@ -225,7 +233,7 @@ impl WeaveNet {
         format!("{}data.db", self.db_prefix).into()
     }
 
-    fn act(&self, action: Action) -> Outcome {
+    fn act(&self, action: ContainerAction) -> Outcome {
         let name = &self.container;
         block_on(async {
             let done = act_on_container(&self.docker, name, action).await;
@@ -238,13 +246,14 @@ impl WeaveNet {
         (self.is_running && !address.is_empty()).then_some(address)
     }
 
-    /// Saves the report for the daemon to import, because Weave Net has its DNS names only in memory. Returns this host's.
+    /// Saves the report for the daemon to import, because Weave Net has its DNS names only in
+    /// memory. Returns this host's.
     fn save_names(&self, data_dir: &Path, env: &Env) -> Result<Vec<DnsEntry>, Failure> {
         let Some(address) = self.control_address() else {
             return Ok(Vec::new());
         };
 
-        let client = Client::new(address, &env.paths.run_dir).without_waiting();
+        let client = DaemonClient::new(address, &env.paths.run_dir).without_waiting();
         let report = block_on(within(TIMEOUT, client.report())).map_err(|_| {
             failure!(
                 "Weave Net doesn't answer at {address}, so nothing was changed. To migrate without the names of \
@@ -269,7 +278,7 @@ impl WeaveNet {
             return Ok(());
         };
 
-        let client = Client::new(address, &env.paths.run_dir).without_waiting();
+        let client = DaemonClient::new(address, &env.paths.run_dir).without_waiting();
         while !start::daemon_responds(&client).await {
             tokio::time::sleep(POLL).await;
         }
@@ -293,8 +302,8 @@ impl WeaveNet {
             .is_some_and(|value| *value == true);
 
         let db_prefix = Some(self.db_prefix.as_str());
-        block_on(stop::stop(Purpose::WeaveNet { db_prefix }, &env))?;
-        self.act(Action::Start)
+        block_on(stop::stop(StopPurpose::WeaveNet { db_prefix }, &env))?;
+        self.act(ContainerAction::Start)
     }
 }
 
@@ -307,14 +316,14 @@ pub(crate) fn parse(words: &[String]) -> Result<LaunchArgs, Failure> {
         .map_err(|error| flag_error(&error, "migrate"))
 }
 
-/// Removes the defaults that Weave Net's script spells out. As flags, they would override the configuration file for good, and
-/// turn off what weave chooses by itself.
+/// Removes the defaults that Weave Net's script spells out. As flags, they would override the
+/// configuration file for good, and turn off what weave chooses by itself.
 fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
-    let otherwise = Layers::current(env)?.effective()?;
+    let otherwise = ConfigLayers::current(env)?.effective()?;
     let docker_bridge = flags
         .entries
         .get("docker-bridge")
-        .map(weave_config::Entry::text)
+        .map(weave_config::OptionEntry::text)
         .unwrap_or_default();
     let docker_address = block_on(bridges::address(&docker_bridge, env)).ok();
     let resolv_conf = Path::new("/etc/resolv.conf").canonicalize().ok();
@@ -323,7 +332,7 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
         let Some(default) = otherwise
             .entries
             .get(key)
-            .filter(|other| other.origin == Origin::Default)
+            .filter(|other| other.origin == OptionOrigin::Default)
         else {
             return true;
         };

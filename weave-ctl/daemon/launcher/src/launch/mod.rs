@@ -1,4 +1,5 @@
-//! `weave launch` (cli.md 4.3): options, checks, and the start of the daemon in the background or in the foreground.
+//! `weave launch` (cli.md 4.3): options, checks, and the start of the daemon in the background or
+//! in the foreground.
 
 mod conflicts;
 mod dns;

@@ -1,26 +1,29 @@
 //! Validation of the configuration, in the order of cli.md 6.
 //!
-//! [`checked`] turns the layers of the configuration into the daemon's options. A mistake is reported as an [`Invalid`], which names the options involved so that the message can point at a line of the file.
+//! [`checked`] turns the layers of the configuration into the daemon's options. A mistake is
+//! reported as an [`InvalidLaunchConfig`], which names the options involved so that the message can
+//! point at a line of the file.
 
 use std::sync::Arc;
 
 use weave_client::output::shared_wording;
-use weave_config::{Config, Layer, NO_PREFIX, Origin, Resolved};
+use weave_config::{Config, Layer, NO_PREFIX, OptionOrigin, ResolvedConfig};
 use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
 use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
-use weave_kube::settings::Settings;
+use weave_kube::settings::KubeSettings;
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::flags::LaunchArgs;
-use super::layers::Layers;
+use super::layers::ConfigLayers;
 use super::proxy::{docker_address, docker_daemons};
 use super::{conflicts, dns, password, plugin, proxy, saved};
 use crate::{Env, Failure, own_address};
 
-/// Maximum number of values of `advertise-address`. It leaves room for other addresses in gossip and in tokens.
+/// Maximum number of values of `advertise-address`. It leaves room for other addresses in gossip
+/// and in tokens.
 const MAX_ADVERTISED: usize = 4;
 
 /// Returns a failure. Scripts get the prefix that Weave Net's log gives to fatal errors.
@@ -31,7 +34,7 @@ pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
 /// Returns the options of one launch: the configuration, with its password and its peers.
 pub(super) fn for_launch(
     args: &LaunchArgs,
-    layers: &Layers,
+    layers: &ConfigLayers,
     env: &Env,
 ) -> Result<LaunchOptions, Failure> {
     let mode = &args.mode;
@@ -51,7 +54,7 @@ pub(super) fn for_launch(
     options.follows_secret = mode.follow_secret;
 
     if mode.kubernetes {
-        let settings = Settings::from_env().map_err(fatal)?;
+        let settings = KubeSettings::from_env().map_err(fatal)?;
         options.policy.kubernetes = settings.policies;
         options.kubernetes = Some(settings);
     }
@@ -61,18 +64,22 @@ pub(super) fn for_launch(
 
 /// Reason why a configuration can't work.
 #[derive(Debug)]
-pub(super) struct Invalid {
+pub(super) struct InvalidLaunchConfig {
     /// Options that cause it, the likeliest culprit first.
     keys: Vec<&'static str>,
     reason: String,
     /// Weave Net's text, if it differs. Scripts that pass flags may look for it.
     weave_net_reason: Option<String>,
-    /// Whether Weave Net's script reports this rather than its daemon, and so without the prefix of [`fatal`].
+    /// Whether Weave Net's script reports this rather than its daemon, and so without the prefix of
+    /// [`fatal`].
     is_from_script: bool,
 }
 
-pub(super) fn invalid(keys: &[&'static str], reason: impl std::fmt::Display) -> Invalid {
-    Invalid {
+pub(super) fn invalid(
+    keys: &[&'static str],
+    reason: impl std::fmt::Display,
+) -> InvalidLaunchConfig {
+    InvalidLaunchConfig {
         keys: keys.to_vec(),
         reason: reason.to_string(),
         weave_net_reason: None,
@@ -80,7 +87,7 @@ pub(super) fn invalid(keys: &[&'static str], reason: impl std::fmt::Display) -> 
     }
 }
 
-impl Invalid {
+impl InvalidLaunchConfig {
     pub(super) fn in_weave_net(self, reason: String) -> Self {
         Self {
             weave_net_reason: Some(reason),
@@ -95,13 +102,14 @@ impl Invalid {
         }
     }
 
-    /// Returns the message, which begins with the line at fault if a file has set one of the options.
+    /// Returns the message, which begins with the line at fault if a file has set one of the
+    /// options.
     pub(super) fn explain(self, effective: &Layer) -> Failure {
         let mut entries = self
             .keys
             .iter()
             .filter_map(|key| effective.entries.get(*key));
-        match entries.find(|entry| matches!(entry.origin, Origin::File { .. })) {
+        match entries.find(|entry| matches!(entry.origin, OptionOrigin::File { .. })) {
             Some(entry) => failure!("{}: {}", entry.origin, self.reason),
             None if self.is_from_script => Failure::error(self.reason),
             None => {
@@ -112,22 +120,23 @@ impl Invalid {
     }
 }
 
-/// Validates a configuration, without touching the host. An error names the line of the file that causes it.
-pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
-    let Resolved { config, effective } = layers.resolve()?;
+/// Validates a configuration, without touching the host. An error names the line of the file that
+/// causes it.
+pub(crate) fn checked(layers: &ConfigLayers, env: &Env) -> Result<LaunchOptions, Failure> {
+    let ResolvedConfig { config, effective } = layers.resolve()?;
     let options = derive(config, &effective, env).map_err(|invalid| invalid.explain(&effective))?;
     conflicts::check(&options, &effective).map_err(|invalid| invalid.explain(&effective))?;
     Ok(options)
 }
 
-fn invalid_advertised(why: String) -> Invalid {
+fn invalid_advertised(why: String) -> InvalidLaunchConfig {
     invalid(
         &["advertise-address"],
         format!("--advertise-address: {why}"),
     )
 }
 
-fn check_advertised(options: &LaunchOptions) -> Result<(), Invalid> {
+fn check_advertised(options: &LaunchOptions) -> Result<(), InvalidLaunchConfig> {
     let given = &options.config.advertise_address;
     if given.len() > MAX_ADVERTISED {
         return Err(invalid_advertised(format!(
@@ -151,7 +160,11 @@ fn check_advertised(options: &LaunchOptions) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions, Invalid> {
+fn derive(
+    config: Config,
+    effective: &Layer,
+    env: &Env,
+) -> Result<LaunchOptions, InvalidLaunchConfig> {
     let name = config
         .name
         .as_deref()
@@ -247,7 +260,7 @@ pub(super) fn split_port(address: &str) -> Option<(&str, u16)> {
 }
 
 /// Checks the syntax of the values that only the daemon uses.
-fn check_names(config: &Config) -> Result<(), Invalid> {
+fn check_names(config: &Config) -> Result<(), InvalidLaunchConfig> {
     for (key, address) in http_addresses(config) {
         if !(address.is_empty() || address.starts_with('/') || split_port(address).is_some()) {
             let reason = format!(
@@ -280,7 +293,7 @@ fn host_name() -> String {
     )
 }
 
-fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Invalid> {
+fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, InvalidLaunchConfig> {
     use tracing::level_filters::LevelFilter;
 
     Ok(match text.to_lowercase().as_str() {
@@ -306,7 +319,7 @@ fn is_set(value: Option<&str>) -> bool {
     value.is_some_and(|value| !value.is_empty())
 }
 
-fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Invalid> {
+fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, InvalidLaunchConfig> {
     let range = config.ipalloc_range.as_str();
     if range.is_empty() {
         if is_set(config.ipalloc_init.as_deref()) {
@@ -352,7 +365,7 @@ fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Inval
         range_is_default: effective
             .entries
             .get("ipalloc-range")
-            .is_none_or(|entry| entry.origin == Origin::Default),
+            .is_none_or(|entry| entry.origin == OptionOrigin::Default),
         ipv6: match config.ipalloc_range6.as_deref() {
             None | Some(NO_PREFIX | "") => None,
             Some(prefix) => Some(

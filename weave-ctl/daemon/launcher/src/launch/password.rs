@@ -1,5 +1,5 @@
-//! Password of `weave launch`: reads and validates it, and passes it to the daemon so that other users cannot see it
-//! (cli.md 4.3).
+//! Password of `weave launch`: reads and validates it, and passes it to the daemon so that other
+//! users cannot see it (cli.md 4.3).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,7 +12,7 @@ use weave_daemon::options::LaunchOptions;
 use weave_membership::roster::Credentials;
 
 use weave_linux::Netlink;
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_mesh::crypto::Password;
 use zeroize::Zeroizing;
 
@@ -22,16 +22,19 @@ use crate::{Env, Failure, block_on, note};
 
 /// File from which the daemon reads its password.
 pub(super) const STDIN: &str = "/dev/stdin";
-/// Maximum length of a password in bytes. With a newline it fits into every pipe before anything is read.
+/// Maximum length of a password in bytes. With a newline it fits into every pipe before anything is
+/// read.
 const MAX_LENGTH: usize = 4095;
 
-/// Password from the flags, the variable or the configured file, in this order; `None` if it is empty.
+/// Password from the flags, the variable or the configured file, in this order; `None` if it is
+/// empty.
 pub(super) fn choose(
     args: &LaunchArgs,
     options: &LaunchOptions,
     env: &Env,
 ) -> Result<Option<Password>, Failure> {
-    // An option after a peer would be taken for a peer, looked up as a host name, and printed as unknown.
+    // An option after a peer would be taken for a peer, looked up as a host name, and printed as
+    // unknown.
     if args.mode.peers.iter().any(|peer| is_password_option(peer)) {
         return Err(fatal(
             "--password and --password-file must come before the peers.",
@@ -91,8 +94,8 @@ fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
     Ok(Some(password))
 }
 
-/// Checks that a later launch may read its password from this file. Another user who can replace it could choose the
-/// password.
+/// Checks that a later launch may read its password from this file. Another user who can replace it
+/// could choose the password.
 pub(super) fn check_lasting(path: &Path) -> io::Result<()> {
     let is_descriptor = [STDIN, "/dev/fd", "/proc"]
         .iter()
@@ -105,7 +108,8 @@ pub(super) fn check_lasting(path: &Path) -> io::Result<()> {
     weave_config::file::check_trusted(path)
 }
 
-/// Uses the saved password if none was given, or one that `password change` has replaced. Returns a message about this.
+/// Uses the saved password if none was given, or one that `password change` has replaced. Returns a
+/// message about this.
 ///
 /// # Errors
 /// Fails if the host has had a password, and the current one is lost.
@@ -133,7 +137,7 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
             let links = Netlink::current().await?.links().await?;
             let bridge = links
                 .iter()
-                .find(|link| link.marks.contains(&Mark::Encrypted));
+                .find(|link| link.marks.contains(&DeviceMark::Encrypted));
             Ok(bridge.map(|bridge| format!("the bridge {} is marked", bridge.name)))
         })?,
     };
@@ -146,7 +150,8 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
     }
 }
 
-/// Like [`keep`], for a host that has a key or is about to get one. It needs no password, unless it gives the key up.
+/// Like [`keep`], for a host that has a key or is about to get one. It needs no password, unless it
+/// gives the key up.
 pub(super) fn keep_beside_key(
     options: &mut LaunchOptions,
     credentials: Option<&Credentials>,
@@ -221,8 +226,8 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
 const MIN_STRONG_LENGTH: usize = 16;
 const MIN_DISTINCT_BYTES: usize = 8;
 
-/// Warning about a password that can be guessed. An attacker between two hosts can try any number of passwords
-/// without being noticed (wire.md 12.7).
+/// Warning about a password that can be guessed. An attacker between two hosts can try any number
+/// of passwords without being noticed (wire.md 12.7).
 pub(super) fn weakness(password: &Password) -> Option<&'static str> {
     let bytes = password.as_bytes();
     let different: BTreeSet<&u8> = bytes.iter().collect();
@@ -239,8 +244,8 @@ pub(super) fn pipe(password: &Password) -> io::Result<PipeReader> {
     Ok(reader)
 }
 
-/// Returns whether a password is in this process's environment or in its arguments `words`, both of which `/proc`
-/// shows.
+/// Returns whether a password is in this process's environment or in its arguments `words`, both of
+/// which `/proc` shows.
 pub(super) fn exposed(words: &[String]) -> bool {
     let variable = std::env::var_os(PASSWORD).is_some_and(|password| !password.is_empty());
     variable || words.iter().any(|word| name(word) == Some("password"))

@@ -1,47 +1,51 @@
-//! Decides which configuration a launch uses: what it keeps of the last one, and what it takes from the file, the
-//! environment and the command line (control.md 8.3).
+//! Decides which configuration a launch uses: what it keeps of the last one, and what it takes from
+//! the file, the environment and the command line (control.md 8.3).
 //!
-//! [`configure`] produces a [`Configured`]. A daemon that `weave launch` starts receives the result as a [`Plan`].
+//! [`configure`] produces a [`ConfiguredLaunch`]. A daemon that `weave launch` starts receives the
+//! result as a [`LaunchPlan`].
 
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use weave_client::presence;
-use weave_config::{Layer, Origin, STICKY, file};
+use weave_config::{Layer, OptionOrigin, STICKY, file};
 use weave_daemon::host_key;
 use weave_linux::{Netlink, ipv6};
 
-use super::entry::Entry;
+use super::entry::ClusterEntryMode;
 use super::flags::{LaunchArgs, Mode};
-use super::layers::Layers;
+use super::layers::ConfigLayers;
 use super::options::{checked, fatal};
 use super::{password, saved, service};
 use crate::{Env, Failure, Outcome, block_on, need_root, note};
 
-/// Reminds the user of the options that came with the token, and that they have therefore never typed.
+/// Reminds the user of the options that came with the token, and that they have therefore never
+/// typed.
 const CLUSTER_OPTIONS: &str = "If the host has run 'weave init' or 'weave join', also give --ipalloc-default-subnet, and each other \
     option that 'weave options' on another host shows as the cluster's.";
 
 const PASSWORD_FILE: &str = "password-file";
 
-/// Configuration and launch mode that `weave launch` passes to its daemon, also after a crash or a reboot.
+/// Configuration and launch mode that `weave launch` passes to its daemon, also after a crash or a
+/// reboot.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Plan {
-    pub(super) layers: Layers,
+pub(super) struct LaunchPlan {
+    pub(super) layers: ConfigLayers,
     pub(super) mode: Mode,
 }
 
 /// The configuration of one launch.
 #[derive(Default)]
-pub(super) struct Configured {
-    pub(super) layers: Layers,
+pub(super) struct ConfiguredLaunch {
+    pub(super) layers: ConfigLayers,
     /// Saved configuration of the last launch.
-    pub(super) previous: Option<Layers>,
+    pub(super) previous: Option<ConfigLayers>,
     /// Messages for the user.
     pub(super) notes: Vec<String>,
     /// Reason why the file's last valid content is used.
     pub(super) file_error: Option<String>,
-    /// Previous content of the file, if this restart or unattended start is the first with the current one.
+    /// Previous content of the file, if this restart or unattended start is the first with the
+    /// current one.
     pub(super) replaced_file: Option<Layer>,
     /// Whether the process that has started this one saves the configuration.
     pub(super) is_saved_elsewhere: bool,
@@ -51,36 +55,36 @@ pub(super) struct Configured {
 pub(super) fn configure(
     args: &mut LaunchArgs,
     env: &Env,
-    entry: Option<&Entry>,
-) -> Result<Configured, Failure> {
+    entry: Option<&ClusterEntryMode>,
+) -> Result<ConfiguredLaunch, Failure> {
     if let Some(plan) = &args.plan {
-        let plan: Plan = serde_json::from_str(plan)
+        let plan: LaunchPlan = serde_json::from_str(plan)
             .map_err(|error| fatal(format!("invalid --plan: {error}")))?;
         args.mode = plan.mode;
-        return Ok(Configured::from_plan(plan.layers, env));
+        return Ok(ConfiguredLaunch::from_plan(plan.layers, env));
     }
 
     let mut given = env.layer()?;
     given.entries.extend(args.flags.layer.entries.clone());
     given.entries.remove("token-file");
     let file = file::load(&env.config_file);
-    let found = Layers {
+    let found = ConfigLayers {
         file: file.clone().unwrap_or_default(),
         given: given.clone(),
-        ..Layers::default()
+        ..ConfigLayers::default()
     };
     let directories = found.directories(&env.paths);
 
     let mut manager = args.manager();
     if service::resumes(args, env) {
         args.mode.resume = true;
-        manager = Some(Origin::Systemd);
+        manager = Some(OptionOrigin::Systemd);
     }
     let is_member = entry.is_some()
         && matches!(host_key::load(&directories), Ok(Some(ours)) if ours.own().is_some());
     let keeps_all = is_member || (args.mode.resume && args.manager().is_none());
 
-    let mut this = Configured::default();
+    let mut this = ConfiguredLaunch::default();
     match saved::load(&directories) {
         Ok(previous) => this.previous = previous,
         // The launch is refused later, with a better message.
@@ -107,7 +111,8 @@ pub(super) fn configure(
         this.keep_only_sticky(&given);
     }
     this.add(given, manager);
-    // A host that is already a member never presents the token to its issuer, so the token's settings are unverified and are ignored.
+    // A host that is already a member never presents the token to its issuer, so the token's
+    // settings are unverified and are ignored.
     if !is_member && let Some(entry) = entry {
         this.layers.cluster = entry.settings()?;
     }
@@ -118,7 +123,7 @@ pub(super) fn configure(
         // A host that has run before may have containers all over the range.
         let has_run = directories.iter().any(|directory| has_database(directory));
         // A member without saved options repeats an `init` whose start has failed.
-        if matches!(entry, Some(Entry::Create)) && (is_member || !has_run) {
+        if matches!(entry, Some(ClusterEntryMode::Create)) && (is_member || !has_run) {
             this.layers.reserve_pool()?;
         }
     } else if args.service {
@@ -135,7 +140,8 @@ pub(super) fn configure(
     Ok(this)
 }
 
-/// Returns whether a directory has the data file of weave or of Weave Net. A failed launch may leave other files.
+/// Returns whether a directory has the data file of weave or of Weave Net. A failed launch may
+/// leave other files.
 fn has_database(directory: &Path) -> bool {
     presence::our_files(directory)
         .iter()
@@ -143,14 +149,15 @@ fn has_database(directory: &Path) -> bool {
         .any(|extension| extension == "redb" || extension == "db")
 }
 
-impl Configured {
-    fn from_plan(layers: Layers, env: &Env) -> Self {
+impl ConfiguredLaunch {
+    fn from_plan(layers: ConfigLayers, env: &Env) -> Self {
         let mut this = Self {
             layers,
             ..Self::default()
         };
 
-        // If anything but the file differs, the launch is still waiting for this daemon, and has saved nothing yet.
+        // If anything but the file differs, the launch is still waiting for this daemon, and has
+        // saved nothing yet.
         let saved = saved::read(&env.paths).ok().flatten().filter(|saved| {
             saved.given == this.layers.given && saved.cluster == this.layers.cluster
         });
@@ -194,13 +201,14 @@ impl Configured {
         ));
     }
 
-    /// Makes the next unattended start go back to the file's previous content, if this one has tried another.
+    /// Makes the next unattended start go back to the file's previous content, if this one has
+    /// tried another.
     pub(super) fn record_failure(&self, env: &Env) {
         let Some(file) = self.replaced_file.clone() else {
             return;
         };
 
-        let layers = Layers {
+        let layers = ConfigLayers {
             file,
             failed_file: Some(self.layers.file.clone()),
             ..self.layers.clone()
@@ -209,7 +217,8 @@ impl Configured {
         let _ = saved::write(&env.paths, &layers);
     }
 
-    /// Drops the options of earlier launches, as Weave Net does, except for those that protect the host.
+    /// Drops the options of earlier launches, as Weave Net does, except for those that protect the
+    /// host.
     fn keep_only_sticky(&mut self, given: &Layer) {
         let earlier = &mut self.layers.given;
         earlier.entries.retain(|key, _| given.value(key).is_none());
@@ -234,7 +243,7 @@ impl Configured {
     }
 
     /// Adds the variables and flags of this launch. `manager` is whoever passes them at each start.
-    fn add(&mut self, given: Layer, manager: Option<Origin>) {
+    fn add(&mut self, given: Layer, manager: Option<OptionOrigin>) {
         self.layers.managed = Layer::default();
         for (key, mut entry) in given.entries {
             if key == PASSWORD_FILE && password::check_lasting(entry.text().as_ref()).is_err() {
@@ -242,7 +251,7 @@ impl Configured {
             }
 
             let layer = match &manager {
-                Some(Origin::Systemd) => &mut self.layers.managed,
+                Some(OptionOrigin::Systemd) => &mut self.layers.managed,
                 Some(_) if !STICKY.contains(&key.as_str()) => &mut self.layers.managed,
                 _ => &mut self.layers.given,
             };
@@ -253,7 +262,8 @@ impl Configured {
         }
     }
 
-    /// Takes the IPv6 prefix from the bridge, so that containers keep their addresses if the saved options are lost.
+    /// Takes the IPv6 prefix from the bridge, so that containers keep their addresses if the saved
+    /// options are lost.
     fn recover_ipv6_prefix(&mut self) -> Outcome {
         let config = self.layers.config()?;
         let bridge = block_on(async {
@@ -270,15 +280,15 @@ impl Configured {
             self.layers.cluster.set(
                 "ipalloc-range6",
                 &[range.prefix().to_string()],
-                Origin::Cluster,
+                OptionOrigin::Cluster,
             )?;
         }
 
         Ok(())
     }
 
-    /// Checks a `--resume` whose saved options are lost. Returns a warning if the user has set options, which may be all
-    /// that are needed.
+    /// Checks a `--resume` whose saved options are lost. Returns a warning if the user has set
+    /// options, which may be all that are needed.
     pub(super) fn check_unrecorded_resume(&self) -> Result<String, Failure> {
         let why = "the options of the last launch were not saved, or are lost";
         let mut entries = self
@@ -288,7 +298,7 @@ impl Configured {
             .iter()
             .chain(&self.layers.file.entries);
         if entries.all(|(key, entry)| {
-            key == PASSWORD_FILE || matches!(entry.origin, Origin::Variable { .. })
+            key == PASSWORD_FILE || matches!(entry.origin, OptionOrigin::Variable { .. })
         }) {
             return Err(fatal(format!(
                 "{why}. Give them once more with --resume; if there were none, launch without --resume. {CLUSTER_OPTIONS}"
@@ -300,7 +310,8 @@ impl Configured {
         ))
     }
 
-    /// Saves the configuration for the next launch. A failure is only a warning: a full disk must not prevent a start.
+    /// Saves the configuration for the next launch. A failure is only a warning: a full disk must
+    /// not prevent a start.
     pub(super) fn save(&self, env: &Env) {
         if let Err(failure) = saved::write(&env.paths, &self.layers) {
             note(&format!("WARNING: {}", failure.text));
@@ -308,8 +319,12 @@ impl Configured {
     }
 }
 
-/// Returns the configuration of a running host with the file's current content, if the host can restart with that.
-pub(crate) fn with_current_file(running: &Layers, env: &Env) -> Result<Layers, Failure> {
+/// Returns the configuration of a running host with the file's current content, if the host can
+/// restart with that.
+pub(crate) fn with_current_file(
+    running: &ConfigLayers,
+    env: &Env,
+) -> Result<ConfigLayers, Failure> {
     if !running.file.entries.is_empty() && !env.config_file.exists() {
         // The defaults may be less strict.
         bail!(
@@ -318,7 +333,7 @@ pub(crate) fn with_current_file(running: &Layers, env: &Env) -> Result<Layers, F
         );
     }
 
-    let layers = Layers {
+    let layers = ConfigLayers {
         file: file::load(&env.config_file)?,
         failed_file: None,
         ..running.clone()

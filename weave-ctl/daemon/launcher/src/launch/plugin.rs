@@ -48,7 +48,8 @@ fn socket_path(given: Option<&str>, default: &str, env: &Env) -> Option<PathBuf>
 
 /// Waits until `docker run --net=weave` can follow the launch.
 ///
-/// Other daemons wait for that before they are ready. One that systemd starts cannot, because at boot Docker waits for it.
+/// Other daemons wait for that before they are ready. One that systemd starts cannot, because at
+/// boot Docker waits for it.
 pub(super) async fn wait_for_docker_network(options: &LaunchOptions) {
     let has_network_driver = options
         .plugin
@@ -66,7 +67,8 @@ pub(super) async fn wait_for_docker_network(options: &LaunchOptions) {
     }
 }
 
-/// Returns once Docker has the network, or turns out not to run. The daemon then creates it when Docker starts.
+/// Returns once Docker has the network, or turns out not to run. The daemon then creates it when
+/// Docker starts.
 async fn poll_network(docker_api: &str) {
     let mut is_announced = false;
 

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use regex::Regex;
 use weave_client::env::DockerEnv;
 use weave_config::{Config, ProxyTls, boolean};
-use weave_daemon::options::{ProxyOptions, Run};
-use weave_docker::engine::Engine;
+use weave_daemon::options::{ActivationMode, ProxyOptions};
+use weave_docker::engine::EngineAddress;
 use weave_docker::proxy::ListenAddress;
 use weave_docker::tls::{self, TlsOptions};
 use weave_types::paths::absolute;
 
-use super::options::{Invalid, fatal, invalid};
+use super::options::{InvalidLaunchConfig, fatal, invalid};
 use crate::{Env, Failure};
 
 /// Name of the proxy's socket in the run directory.
@@ -20,33 +20,34 @@ const DEFAULT_TCP_ADDRESS: &str = "tcp://0.0.0.0:12375";
 /// Default configuration file of a Docker daemon.
 const CONFIGURATION: &str = "/etc/docker/daemon.json";
 
-/// Checks the flags. `docker_api` is empty without Docker; `daemons` returns the command lines of the local Docker
-/// daemons.
+/// Checks the flags. `docker_api` is empty without Docker; `daemons` returns the command lines of
+/// the local Docker daemons.
 pub(super) fn checked(
     args: &Config,
     docker_api: &str,
     env: &DockerEnv,
     run_dir: &Path,
     daemons: impl FnOnce() -> Vec<Vec<String>>,
-) -> Result<ProxyOptions, Invalid> {
+) -> Result<ProxyOptions, InvalidLaunchConfig> {
     let run = match (args.proxy, docker_api) {
-        (Some(false), _) | (None, "") => Run::Off,
+        (Some(false), _) | (None, "") => ActivationMode::Off,
         (Some(true), "") => {
             return Err(invalid(
                 &["proxy", "docker-api"],
                 "Could not start proxy: there is no Docker, as --docker-api is empty",
             ));
         }
-        (Some(true), _) => Run::Asked,
-        (None, _) if args.proxy_listen.is_empty() => Run::IfPossible,
-        (None, _) => Run::Asked,
+        (Some(true), _) => ActivationMode::Asked,
+        (None, _) if args.proxy_listen.is_empty() => ActivationMode::IfPossible,
+        (None, _) => ActivationMode::Asked,
     };
 
     let mut texts = args.proxy_listen.clone();
     if texts.is_empty() {
         texts.push(match &*env.proxy_host() {
             _ if env.client_is_local() => format!("unix://{}", run_dir.join(SOCKET).display()),
-            // If Docker is reachable only from this host, the proxy must not open it to the network.
+            // If Docker is reachable only from this host, the proxy must not open it to the
+            // network.
             "127.0.0.1" | "localhost" | "[::1]" => {
                 DEFAULT_TCP_ADDRESS.replace("0.0.0.0", "127.0.0.1")
             }
@@ -70,7 +71,7 @@ pub(super) fn checked(
     let has_tcp = places
         .iter()
         .any(|(_, place)| matches!(place, ListenAddress::Tcp(_) | ListenAddress::Inherited(_)));
-    let (tls, notes) = if run != Run::Off && has_tcp {
+    let (tls, notes) = if run != ActivationMode::Off && has_tcp {
         tls(&args.proxy_tls, env, daemons)
     } else {
         (tls_from_flags(&args.proxy_tls, env), Vec::new())
@@ -93,7 +94,7 @@ pub(super) fn checked(
 }
 
 /// Parses a value of `-H`, and returns it together with its text.
-fn parse_listen_address(text: String) -> Result<(String, ListenAddress), Invalid> {
+fn parse_listen_address(text: String) -> Result<(String, ListenAddress), InvalidLaunchConfig> {
     match text.parse() {
         Ok(place) => Ok((text, place)),
         Err(error @ weave_docker::proxy::InvalidListenAddress::Relative) => {
@@ -105,7 +106,7 @@ fn parse_listen_address(text: String) -> Result<(String, ListenAddress), Invalid
 
 /// Checks the certificates for the proxy's clients and for Docker before anything is changed.
 pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), Failure> {
-    if options.run != Run::Off
+    if options.run != ActivationMode::Off
         && let Some(tls) = &options.tls
     {
         tls::acceptor(tls).map_err(|error| {
@@ -119,7 +120,7 @@ pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
     if docker_api.is_empty() {
         return Ok(());
     }
-    let Some(Engine::Tcp(address)) = Engine::parse(docker_api) else {
+    let Some(EngineAddress::Tcp(address)) = EngineAddress::parse(docker_api) else {
         return Ok(());
     };
     tls::check_client(&address).map_err(|error| {
@@ -130,8 +131,8 @@ pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
     })
 }
 
-/// Address of Docker from `DOCKER_HOST`; `None` for the default address. After `eval "$(weave env)"` the variable
-/// points at the proxy, and its previous value is used.
+/// Address of Docker from `DOCKER_HOST`; `None` for the default address. After `eval "$(weave
+/// env)"` the variable points at the proxy, and its previous value is used.
 pub(super) fn docker_address(args: &Config, env: &Env) -> Option<String> {
     let host = env.docker_host.clone()?;
     if is_proxy_address(args, &host, &env.paths.run_dir) {
@@ -179,7 +180,8 @@ fn real_path(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
-/// Returns the absolute path of the given file, or else of `name` in Docker's certificate directory.
+/// Returns the absolute path of the given file, or else of `name` in Docker's certificate
+/// directory.
 fn tls_file(given: Option<&Path>, name: &str, env: &DockerEnv) -> PathBuf {
     match given {
         Some(path) => absolute(path),
@@ -199,8 +201,9 @@ fn tls_from_flags(args: &ProxyTls, env: &DockerEnv) -> Option<TlsOptions> {
     })
 }
 
-/// Returns the TLS settings from the flags, and any warnings. Without TLS flags, the settings of the local Docker
-/// daemon are copied, so that the proxy does not give unprotected access to a protected Docker.
+/// Returns the TLS settings from the flags, and any warnings. Without TLS flags, the settings of
+/// the local Docker daemon are copied, so that the proxy does not give unprotected access to a
+/// protected Docker.
 fn tls(
     args: &ProxyTls,
     env: &DockerEnv,
@@ -258,7 +261,8 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Returns the command line of the process with this directory in `/proc`, if it is a Docker daemon.
+/// Returns the command line of the process with this directory in `/proc`, if it is a Docker
+/// daemon.
 fn docker_command_line(process: &Path) -> Option<Vec<String>> {
     let line = std::fs::read(process.join("cmdline")).ok()?;
     let mut words: Vec<String> = String::from_utf8_lossy(&line)
@@ -277,9 +281,9 @@ fn docker_command_line(process: &Path) -> Option<Vec<String>> {
     Some(words)
 }
 
-/// TLS options in the configuration file of a Docker daemon, as command-line options. `root` is the root of the
-/// daemon's file system. Docker refuses an option that is both in the file and on the command line, so the two cannot
-/// conflict.
+/// TLS options in the configuration file of a Docker daemon, as command-line options. `root` is the
+/// root of the daemon's file system. Docker refuses an option that is both in the file and on the
+/// command line, so the two cannot conflict.
 fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
     let mut after = words
         .iter()
@@ -349,13 +353,13 @@ mod tests {
     #[test]
     fn the_proxy_runs_if_wanted_or_possible() {
         for (line, api, run) in [
-            ("", "unix:///x", Run::IfPossible),
-            ("", "", Run::Off),
-            ("--proxy=false -H /x", "unix:///x", Run::Off),
-            ("--proxy", "unix:///x", Run::Asked),
-            ("--proxy=true", "unix:///x", Run::Asked),
-            ("-H /x", "unix:///x", Run::Asked),
-            ("-H=/x", "", Run::Off),
+            ("", "unix:///x", ActivationMode::IfPossible),
+            ("", "", ActivationMode::Off),
+            ("--proxy=false -H /x", "unix:///x", ActivationMode::Off),
+            ("--proxy", "unix:///x", ActivationMode::Asked),
+            ("--proxy=true", "unix:///x", ActivationMode::Asked),
+            ("-H /x", "unix:///x", ActivationMode::Asked),
+            ("-H=/x", "", ActivationMode::Off),
         ] {
             assert_eq!(
                 options(line, api, None, None).unwrap().run,

@@ -1,5 +1,5 @@
-//! Checks of the allocation range against the networks around a host (control.md 7.5). They stop only a newcomer: a member
-//! cannot choose another range, and its containers need the daemon.
+//! Checks of the allocation range against the networks around a host (control.md 7.5). They stop
+//! only a newcomer: a member cannot choose another range, and its containers need the daemon.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use weave_linux::{NetError, Netlink, overlap, underlay};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::address::{Cidr, IpNetwork};
 
-use super::entry::Entry;
+use super::entry::ClusterEntryMode;
 use crate::{Failure, Outcome, Paths, note};
 
 /// Weave Net's advice for a range that overlaps the host's network.
@@ -20,12 +20,12 @@ const CHANGE_CLUSTER_RANGE: &str = "All hosts share this range, and a cluster ca
 
 /// Whether a host can still choose its range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum HostStanding {
     Newcomer,
     Member,
 }
 
-impl Standing {
+impl HostStanding {
     /// A host counts as a member if it has saved data, whether from weave or from Weave Net.
     pub(crate) fn of(paths: &Paths) -> Self {
         if presence::has_data(paths) {
@@ -36,22 +36,24 @@ impl Standing {
     }
 }
 
-/// Checks the range of a Kubernetes node or of Docker's managed plugin against the routes of the host.
-pub(crate) async fn check_routes(range: &str, standing: Standing) -> Outcome {
+/// Checks the range of a Kubernetes node or of Docker's managed plugin against the routes of the
+/// host.
+pub(crate) async fn check_routes(range: &str, standing: HostStanding) -> Outcome {
     let range = Cidr::parse_subnet(range).map_err(Failure::error)?;
     let nl = Netlink::current().await?;
     match overlap::check_network(&nl, range.into(), &["weave"]).await {
-        Err(error) if standing == Standing::Member => note(&format!("WARNING: {error}.")),
+        Err(error) if standing == HostStanding::Member => note(&format!("WARNING: {error}.")),
         checked => checked?,
     }
     Ok(())
 }
 
-/// Checks the ranges of a launch against routes, this host's addresses, and those of the given peers (cli.md 4.3).
+/// Checks the ranges of a launch against routes, this host's addresses, and those of the given
+/// peers (cli.md 4.3).
 pub(super) async fn check(
     options: &LaunchOptions,
-    standing: Standing,
-    entry: Option<&Entry>,
+    standing: HostStanding,
+    entry: Option<&ClusterEntryMode>,
 ) -> Outcome {
     if let Some(warning) = judge(find_conflict(options, entry).await, standing)? {
         note(&format!("WARNING: {warning}"));
@@ -59,21 +61,22 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Fails for a newcomer whose range has a conflict or can't be checked. A member gets a warning instead.
+/// Fails for a newcomer whose range has a conflict or can't be checked. A member gets a warning
+/// instead.
 fn judge(
-    found: Result<Option<Conflict>, Failure>,
-    standing: Standing,
+    found: Result<Option<LaunchRangeConflict>, Failure>,
+    standing: HostStanding,
 ) -> Result<Option<String>, Failure> {
     match (found, standing) {
         (Ok(None), _) => Ok(None),
-        (Ok(Some(Conflict { cause, advice })), Standing::Newcomer) => {
+        (Ok(Some(LaunchRangeConflict { cause, advice })), HostStanding::Newcomer) => {
             bail!("{cause}\nERROR: {advice}")
         }
-        (Ok(Some(Conflict { cause, .. })), Standing::Member) => Ok(Some(format!(
+        (Ok(Some(LaunchRangeConflict { cause, .. })), HostStanding::Member) => Ok(Some(format!(
             "{cause}. Containers cannot reach the machines that have such addresses."
         ))),
-        (Err(failure), Standing::Newcomer) => Err(failure),
-        (Err(failure), Standing::Member) => Ok(Some(format!(
+        (Err(failure), HostStanding::Newcomer) => Err(failure),
+        (Err(failure), HostStanding::Member) => Ok(Some(format!(
             "cannot check the range against this host's routes: {}",
             failure.text
         ))),
@@ -81,17 +84,17 @@ fn judge(
 }
 
 /// Reason to refuse a newcomer's range.
-struct Conflict {
+struct LaunchRangeConflict {
     cause: String,
     advice: String,
 }
 
 async fn find_conflict(
     options: &LaunchOptions,
-    entry: Option<&Entry>,
-) -> Result<Option<Conflict>, Failure> {
+    entry: Option<&ClusterEntryMode>,
+) -> Result<Option<LaunchRangeConflict>, Failure> {
     let pick_another = match entry {
-        Some(Entry::Join(_)) => CHANGE_CLUSTER_RANGE,
+        Some(ClusterEntryMode::Join(_)) => CHANGE_CLUSTER_RANGE,
         _ => PICK_ANOTHER,
     };
 
@@ -120,7 +123,7 @@ async fn find_conflict(
             let advice = format!(
                 "Default --ipalloc-range {range} overlaps with existing route on host.\n{pick_another}"
             );
-            return Ok(Some(Conflict {
+            return Ok(Some(LaunchRangeConflict {
                 cause: overlap.to_string(),
                 advice,
             }));
@@ -144,9 +147,12 @@ async fn find_conflict(
     let peers = ParsedPeers::new(&options.peers, options.config.port).known;
     let mut hosts = own.chain(peers.iter().map(|peer| peer.addr.ip()));
     if let Err(clash) = hosts.try_for_each(|ip| check_host(options, ip)) {
-        // As in Weave Net, `launch` takes a given range to be deliberate. `join` checks the addresses that it really uses.
-        if matches!(entry, Some(Entry::Create)) || (ipam.range_is_default && clash.host.is_ipv4()) {
-            return Ok(Some(Conflict {
+        // As in Weave Net, `launch` takes a given range to be deliberate. `join` checks the
+        // addresses that it really uses.
+        if matches!(entry, Some(ClusterEntryMode::Create))
+            || (ipam.range_is_default && clash.host.is_ipv4())
+        {
+            return Ok(Some(LaunchRangeConflict {
                 cause: clash.to_string(),
                 advice: pick_another.to_owned(),
             }));
@@ -160,13 +166,13 @@ async fn find_conflict(
 /// The address of a host is one that containers may get.
 #[derive(Debug, thiserror::Error)]
 #[error("The containers' range {range} includes {host}, the address of a host")]
-pub(super) struct Clash {
+pub(super) struct HostAddressClash {
     range: IpNetwork,
     host: IpAddr,
 }
 
 /// Fails if the address of a host is in the IPv4 or IPv6 range of containers.
-pub(super) fn check_host(options: &LaunchOptions, host: IpAddr) -> Result<(), Clash> {
+pub(super) fn check_host(options: &LaunchOptions, host: IpAddr) -> Result<(), HostAddressClash> {
     let ipv4 = options
         .ipam
         .as_ref()
@@ -178,7 +184,7 @@ pub(super) fn check_host(options: &LaunchOptions, host: IpAddr) -> Result<(), Cl
         .chain(ipv6)
         .find(|range| range.contains(host))
     {
-        Some(range) => Err(Clash { range, host }),
+        Some(range) => Err(HostAddressClash { range, host }),
         None => Ok(()),
     }
 }
@@ -190,9 +196,9 @@ mod tests {
     #[test]
     fn a_failed_check_stops_a_newcomer_and_warns_a_member() {
         let judged = |standing| judge(Err(failure!("no netlink")), standing);
-        assert!(judged(Standing::Newcomer).is_err());
+        assert!(judged(HostStanding::Newcomer).is_err());
         assert!(
-            matches!(judged(Standing::Member), Ok(Some(warning)) if warning.contains("no netlink"))
+            matches!(judged(HostStanding::Member), Ok(Some(warning)) if warning.contains("no netlink"))
         );
     }
 }

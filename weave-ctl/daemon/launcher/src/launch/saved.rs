@@ -9,11 +9,12 @@ use weave_types::file::replace_private;
 use weave_types::file_names;
 use weave_types::paths::absolute;
 
-use super::layers::Layers;
+use super::layers::ConfigLayers;
 use crate::{Failure, Paths};
 
-/// Returns the directories that hold a copy of the options and the password. The run directory is first, because it can be
-/// written when the disk cannot. The data directory of the environment is where a launch without options looks.
+/// Returns the directories that hold a copy of the options and the password. The run directory is
+/// first, because it can be written when the disk cannot. The data directory of the environment is
+/// where a launch without options looks.
 pub(crate) fn directories(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
     let mut directories = vec![paths.run_dir.clone()];
     directories.extend(data_dir.map(absolute));
@@ -23,7 +24,7 @@ pub(crate) fn directories(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf
 }
 
 /// Returns the first copy that can be read; `None` if there is no copy.
-pub(super) fn load(directories: &[PathBuf]) -> Result<Option<Layers>, Failure> {
+pub(super) fn load(directories: &[PathBuf]) -> Result<Option<ConfigLayers>, Failure> {
     let mut result = Ok(None);
     let paths = directories
         .iter()
@@ -44,7 +45,7 @@ pub(super) fn load(directories: &[PathBuf]) -> Result<Option<Layers>, Failure> {
     result
 }
 
-fn parse(text: &[u8]) -> io::Result<Layers> {
+fn parse(text: &[u8]) -> io::Result<ConfigLayers> {
     serde_json::from_slice(text).map_err(|_| {
 io::Error::other(
 "the file is damaged, or was written by a development build, whose data need 'weave reset'",
@@ -53,12 +54,12 @@ io::Error::other(
 }
 
 /// Returns the saved configuration; `None` if there is none.
-pub(crate) fn read(paths: &Paths) -> Result<Option<Layers>, Failure> {
+pub(crate) fn read(paths: &Paths) -> Result<Option<ConfigLayers>, Failure> {
     load(&directories(paths, None))
 }
 
 /// Replaces all copies that can be written. Fails if one cannot.
-pub(crate) fn write(paths: &Paths, layers: &Layers) -> Result<(), Failure> {
+pub(crate) fn write(paths: &Paths, layers: &ConfigLayers) -> Result<(), Failure> {
     let text = serde_json::to_vec(layers).map_err(Failure::error)?;
 
     let mut result = Ok(());

@@ -4,15 +4,17 @@
 use std::path::Path;
 
 use weave_client::advice::FIRST_STEP;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 
 use super::flags::LaunchArgs;
 use crate::{Env, Failure};
 
-/// Exit status if there is no cluster to start (`EX_CONFIG` of sysexits.h). systemd does not retry after it.
+/// Exit status if there is no cluster to start (`EX_CONFIG` of sysexits.h). systemd does not retry
+/// after it.
 pub(super) const NOT_CONFIGURED: u8 = 78;
 
-/// Returns whether the unit has started this process without saying which cluster to start, or who may join it.
+/// Returns whether the unit has started this process without saying which cluster to start, or who
+/// may join it.
 pub(super) fn resumes(args: &LaunchArgs, env: &Env) -> bool {
     args.service && args.mode.peers.is_empty() && !args.decides_on_password(env)
 }
@@ -26,7 +28,7 @@ pub(super) fn not_configured() -> Failure {
 
 /// Returns whether the unit has started the running daemon with no options of its own.
 pub(crate) fn uses_saved_options(run_dir: &Path) -> bool {
-    let arguments =
-        Lock::holder(run_dir).and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
+    let arguments = DaemonLock::holder(run_dir)
+        .and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
     arguments.is_some_and(|arguments| arguments.ends_with(b"\0launch\0--foreground\0--service\0"))
 }

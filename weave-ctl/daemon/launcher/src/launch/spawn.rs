@@ -11,7 +11,7 @@ use weave_client::systemctl;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::saved_password::SavedPassword;
 use weave_docker::tls::CERT_PATH_VARIABLE;
-use weave_linux::process::lock::Lock;
+use weave_linux::process::lock::DaemonLock;
 use weave_types::file_names;
 use weave_types::paths::absolute;
 
@@ -23,13 +23,13 @@ use crate::{Failure, Paths, note};
 const TAIL_LINES: usize = 20;
 
 /// Daemon that has been spawned and may not be ready yet.
-pub(super) struct Starting {
+pub(super) struct StartingDaemon {
     process: Child,
-    parent: Parent,
+    parent: DaemonParent,
 }
 
 /// Process that runs the daemon and restarts it.
-enum Parent {
+enum DaemonParent {
     /// None: the spawned process is the daemon itself.
     None,
     /// Supervisor, which does not restart the daemon as long as this pipe is open.
@@ -38,14 +38,15 @@ enum Parent {
     Systemd { was_enabled: bool },
 }
 
-/// Starts the daemon, with a supervisor or systemd to restart it unless `no-restart` is set. `plan` is its argument `--plan`;
-/// `paths` come from the environment and not from `options`, because other commands look for the saved password there.
+/// Starts the daemon, with a supervisor or systemd to restart it unless `no-restart` is set. `plan`
+/// is its argument `--plan`; `paths` come from the environment and not from `options`, because
+/// other commands look for the saved password there.
 pub(super) fn start(
     options: &LaunchOptions,
     plan: &str,
     paths: &Paths,
-    verb: systemd::Verb,
-) -> Result<Starting, Failure> {
+    verb: systemd::SystemctlVerb,
+) -> Result<StartingDaemon, Failure> {
     if options.config.no_restart {
         if systemd::has_options() {
             restart::cancel(paths, AtBoot::Disable);
@@ -57,17 +58,17 @@ pub(super) fn start(
         if options.password.is_none() {
             command.stdin(Stdio::null());
         }
-        return in_background(command, &options.paths, Parent::None);
+        return in_background(command, &options.paths, DaemonParent::None);
     }
 
     let launch = format!("{:016x}", rand::random::<u64>());
     if systemctl::is_available() {
         let was_enabled = systemd::is_enabled();
-        let parent = Parent::Systemd { was_enabled };
+        let parent = DaemonParent::Systemd { was_enabled };
         let words = restartable_args(options, plan, &paths.data_dir)?;
         match systemd::start(&words, &launch, &options.paths, verb) {
-            Ok(process) => return Ok(Starting { process, parent }),
-            Err(error) if verb == systemd::Verb::Restart => {
+            Ok(process) => return Ok(StartingDaemon { process, parent }),
+            Err(error) if verb == systemd::SystemctlVerb::Restart => {
                 return Err(failed("restart the service", &error));
             }
             Err(error) => note(&format!(
@@ -87,21 +88,22 @@ pub(super) fn start(
     in_background(
         command,
         &options.paths,
-        Parent::Supervisor { _launching: writer },
+        DaemonParent::Supervisor { _launching: writer },
     )
 }
 
-impl Starting {
-    /// Returns the result of the start once the child process has exited. Only `systemctl start` exits on success.
+impl StartingDaemon {
+    /// Returns the result of the start once the child process has exited. Only `systemctl start`
+    /// exits on success.
     pub(super) fn try_result(&mut self, options: &LaunchOptions) -> Option<Result<(), Failure>> {
         let status = self.process.try_wait().ok()??;
         Some(match self.parent {
-            Parent::Systemd { .. } if status.success() => Ok(()),
-            Parent::Systemd { .. } => {
+            DaemonParent::Systemd { .. } if status.success() => Ok(()),
+            DaemonParent::Systemd { .. } => {
                 let (code, lines) = systemd::failure(TAIL_LINES);
                 Err(start_error(code, &lines, "'weave logs'"))
             }
-            Parent::None | Parent::Supervisor { .. } => {
+            DaemonParent::None | DaemonParent::Supervisor { .. } => {
                 let log = options.paths.log();
                 let code = status.code().and_then(|code| u8::try_from(code).ok());
                 let lines = tail(&log).unwrap_or_default();
@@ -112,12 +114,13 @@ impl Starting {
 
     /// Returns whether systemd starts the daemon.
     pub(super) fn is_service(&self) -> bool {
-        matches!(self.parent, Parent::Systemd { .. })
+        matches!(self.parent, DaemonParent::Systemd { .. })
     }
 
-    /// Prevents further attempts after a failed start. A supervisor has ended together with the daemon.
+    /// Prevents further attempts after a failed start. A supervisor has ended together with the
+    /// daemon.
     pub(super) fn give_up(&self, paths: &Paths) {
-        if let Parent::Systemd { was_enabled } = self.parent {
+        if let DaemonParent::Systemd { was_enabled } = self.parent {
             let at_boot = if was_enabled {
                 AtBoot::Keep
             } else {
@@ -129,14 +132,14 @@ impl Starting {
         }
     }
 
-    /// Process ID of this daemon once it holds the lock. Always `None` with systemd, where the exit of
-    /// `systemctl start` signals readiness.
+    /// Process ID of this daemon once it holds the lock. Always `None` with systemd, where the exit
+    /// of `systemctl start` signals readiness.
     pub(super) fn daemon(&self, run_dir: &Path) -> Option<i32> {
-        let holder = Lock::holder(run_dir)?;
+        let holder = DaemonLock::holder(run_dir)?;
         let ours = match self.parent {
-            Parent::None => holder,
-            Parent::Supervisor { .. } => parent(holder)?,
-            Parent::Systemd { .. } => return None,
+            DaemonParent::None => holder,
+            DaemonParent::Supervisor { .. } => parent(holder)?,
+            DaemonParent::Systemd { .. } => return None,
         };
 
         (u32::try_from(ours).ok() == Some(self.process.id())).then_some(holder)
@@ -154,7 +157,11 @@ fn failed(what: &str, error: &io::Error) -> Failure {
 }
 
 /// Starts a command in a session of its own, with output to the log.
-fn in_background(mut command: Command, paths: &Paths, parent: Parent) -> Result<Starting, Failure> {
+fn in_background(
+    mut command: Command,
+    paths: &Paths,
+    parent: DaemonParent,
+) -> Result<StartingDaemon, Failure> {
     let log_path = paths.log();
     fs::create_dir_all(&paths.run_dir)
         .map_err(|e| failed(&format!("create {}", paths.run_dir.display()), &e))?;
@@ -169,7 +176,7 @@ fn in_background(mut command: Command, paths: &Paths, parent: Parent) -> Result<
     let process = command
         .spawn()
         .map_err(|e| failed("start the daemon", &e))?;
-    Ok(Starting { process, parent })
+    Ok(StartingDaemon { process, parent })
 }
 
 /// Runs a command in a session of its own, so that neither Ctrl-C nor closing the terminal ends it.
@@ -195,8 +202,8 @@ fn this_program() -> Result<Command, Failure> {
     Ok(command)
 }
 
-/// Command that runs the daemon. The daemon reads the password from
-/// standard input, so that it is visible neither in the list of processes nor in `/proc/PID/environ`.
+/// Command that runs the daemon. The daemon reads the password from standard input, so that it is
+/// visible neither in the list of processes nor in `/proc/PID/environ`.
 pub(super) fn daemon_command(options: &LaunchOptions) -> Result<Command, Failure> {
     let mut command = this_program()?;
     command.arg("launch").arg("--foreground");

@@ -1,7 +1,9 @@
-//! Start of the daemon: checks, launch in the background or in the foreground, and the wait until the daemon is
-//! ready.
+//! Start of the daemon: checks, launch in the background or in the foreground, and the wait until
+//! the daemon is ready.
 //!
-//! [`run`] is the common path of `launch`, `init`, `join` and a restart. It settles the options, the key and the password, and then either becomes the daemon or spawns one and reports the result.
+//! [`run`] is the common path of `launch`, `init`, `join` and a restart. It settles the options,
+//! the key and the password, and then either becomes the daemon or spawns one and reports the
+//! result.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
@@ -11,34 +13,34 @@ use std::time::{Duration, Instant};
 
 use weave_api_types::fastdp::UNCHECKED;
 use weave_client::advice::FIRST_STEP;
-use weave_client::client::Client;
+use weave_client::client::DaemonClient;
 use weave_client::output::wording;
 use weave_client::peers::warn_unresolved;
 use weave_client::presence;
-use weave_compat::data::History;
+use weave_compat::data::HostHistory;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::{absent_addresses, absent_resolv_conf, data_loss, host_key, store};
 use weave_linux::Netlink;
 use weave_linux::firewall::blocking_chains;
-use weave_linux::process::lock::{Lock, LockError};
+use weave_linux::process::lock::{DaemonLock, LockError};
 
-use super::entry::{Entry, wait_for_other_commands};
+use super::entry::{ClusterEntryMode, wait_for_other_commands};
 use super::flags::{Flags, LaunchArgs};
 use super::options::{fatal, for_launch};
 use super::password;
-use super::plan::{self, Configured, Plan};
+use super::plan::{self, ConfiguredLaunch, LaunchPlan};
 use super::plugin;
 use super::proxy;
-use super::range::{self, Standing};
+use super::range::{self, HostStanding};
 use super::saved;
 use super::service;
-use super::spawn::{self, Starting};
+use super::spawn::{self, StartingDaemon};
 use super::summary;
-use crate::restart::systemd::Verb;
+use crate::restart::systemd::SystemctlVerb;
 use crate::restart::{self, DETACHED, ONCE};
 use crate::stop::EndedBy;
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
-use weave_api::launched::Launched;
+use weave_api::launched::LaunchedOptions;
 
 /// Exit status if a daemon is already running.
 pub(crate) const RUNNING: u8 = 3;
@@ -82,13 +84,14 @@ pub(crate) fn resume_quietly(env: &Env, command_lock: File) -> Outcome {
         .inspect_err(|_| restart::after_failed_launch(&env.paths))
 }
 
-/// Checks the options, and starts the daemon. With `entry` the host gets a key, after all checks have passed.
-/// `command_lock` is taken here unless the caller has it, and held until other commands can find the daemon.
+/// Checks the options, and starts the daemon. With `entry` the host gets a key, after all checks
+/// have passed. `command_lock` is taken here unless the caller has it, and held until other
+/// commands can find the daemon.
 pub(super) fn run(
     mut args: LaunchArgs,
     env: &Env,
     given_words: &[String],
-    entry: Option<&Entry>,
+    entry: Option<&ClusterEntryMode>,
     mut command_lock: Option<File>,
 ) -> Outcome {
     if args.has_token() {
@@ -96,8 +99,8 @@ pub(super) fn run(
     }
     crate::backup::check_not_interrupted(&env.paths)?;
 
-    // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
-    // combination of flags makes it spawn another daemon.
+    // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the
+    // foreground, so that no combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
     let detached = detached_value.is_some();
 
@@ -110,8 +113,9 @@ pub(super) fn run(
     options.managed = foreground && (!detached || options.launch.is_some());
 
     need_root()?;
-    // A launch saves the password and starts a supervisor before its daemon can notice another one. The daemon itself and the
-    // launch of a restart must not wait, because the command that has started them holds the lock.
+    // A launch saves the password and starts a supervisor before its daemon can notice another one.
+    // The daemon itself and the launch of a restart must not wait, because the command that has
+    // started them holds the lock.
     if command_lock.is_none() && !foreground && !replaces {
         command_lock = Some(wait_for_other_commands(env)?);
     }
@@ -129,8 +133,8 @@ pub(super) fn run(
             .push(format!("{}\nweave starts anyway.", failure.text));
     }
 
-    // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
-    // reads it from a pipe.
+    // Other users can see a password in the arguments or the environment, so the process replaces
+    // itself by one that reads it from a pipe.
     if foreground && !detached && entry.is_none() && password::exposed(given_words) {
         let error = spawn::daemon_command(&options)?
             .args(password::without(given_words).iter().skip(1))
@@ -143,14 +147,15 @@ pub(super) fn run(
         loaded => loaded.unwrap_or_default(),
     };
     let standing = if replaces || credentials.is_some() {
-        Standing::Member
+        HostStanding::Member
     } else {
-        Standing::of(&options.paths)
+        HostStanding::of(&options.paths)
     };
 
     let is_keyed = entry.is_some() || credentials.is_some() || configured.layers.has_key;
-    // If the saved options are lost but the data are not, the key may have been lost with the options.
-    let history_is_known = configured.previous.is_some() || standing == Standing::Newcomer;
+    // If the saved options are lost but the data are not, the key may have been lost with the
+    // options.
+    let history_is_known = configured.previous.is_some() || standing == HostStanding::Newcomer;
     if options.host_key == Some(true) && !is_keyed && history_is_known {
         let text = format!("host-key is set, but this host has no key yet. {FIRST_STEP}");
         return Err(Failure::new(service::NOT_CONFIGURED, text));
@@ -193,8 +198,14 @@ pub(super) fn run(
     run_in_foreground(options, &configured, env, command_lock)
 }
 
-/// Prints the notes that reading the configuration has produced, and a warning if the password is weak.
-fn print_notes(args: &LaunchArgs, options: &LaunchOptions, configured: &Configured, env: &Env) {
+/// Prints the notes that reading the configuration has produced, and a warning if the password is
+/// weak.
+fn print_notes(
+    args: &LaunchArgs,
+    options: &LaunchOptions,
+    configured: &ConfiguredLaunch,
+    env: &Env,
+) {
     let sources = [
         &args.flags.other.notes,
         &env.notes,
@@ -214,7 +225,7 @@ fn print_notes(args: &LaunchArgs, options: &LaunchOptions, configured: &Configur
 fn check_first_launch(
     args: &LaunchArgs,
     options: &LaunchOptions,
-    configured: &mut Configured,
+    configured: &mut ConfiguredLaunch,
     env: &Env,
 ) -> Outcome {
     let data_dir = &options.paths.data_dir;
@@ -252,14 +263,15 @@ fn check_first_launch(
 fn run_in_background(
     args: LaunchArgs,
     mut options: LaunchOptions,
-    configured: &Configured,
+    configured: &ConfiguredLaunch,
     env: &Env,
-    standing: Standing,
-    entry: Option<&Entry>,
+    standing: HostStanding,
+    entry: Option<&ClusterEntryMode>,
 ) -> Outcome {
     let replaces = args.replace;
     let once = options.config.no_restart;
-    let client = Client::new(&options.config.http_addr, &options.paths.run_dir).without_waiting();
+    let client =
+        DaemonClient::new(&options.config.http_addr, &options.paths.run_dir).without_waiting();
 
     block_on(async {
         if !replaces {
@@ -278,7 +290,7 @@ fn run_in_background(
         note(&format!("WARNING: {line}"));
     }
 
-    let mut plan = Plan {
+    let mut plan = LaunchPlan {
         layers: configured.layers.clone(),
         mode: args.mode,
     };
@@ -296,9 +308,9 @@ fn run_in_background(
 
     let restarts_service = replaces && !once && restart::systemd::has_options();
     let verb = if restarts_service {
-        Verb::Restart
+        SystemctlVerb::Restart
     } else {
-        Verb::Start
+        SystemctlVerb::Start
     };
     if replaces {
         let ended_by = if restarts_service {
@@ -325,8 +337,8 @@ fn run_in_background(
     match ready.as_ref().map_err(|failure| failure.code) {
         Ok(()) | Err(RUNNING) => {}
         Err(_) if !replaces => starting.give_up(&env.paths),
-        // The host was in a cluster, so the start is repeated as after a crash. systemd does that by itself, and the
-        // supervisor does as soon as nobody waits for it.
+        // The host was in a cluster, so the start is repeated as after a crash. systemd does that
+        // by itself, and the supervisor does as soon as nobody waits for it.
         Err(_) if once || restarts_service => {}
         Err(_) => drop(spawn::start(&options, &plan, &env.paths, verb)),
     }
@@ -336,7 +348,7 @@ fn run_in_background(
 
     ready?;
     configured.save(env);
-    let daemon = Lock::holder(&options.paths.run_dir);
+    let daemon = DaemonLock::holder(&options.paths.run_dir);
     let is_new_service = starting.is_service() && !replaces;
     drop(starting);
 
@@ -352,7 +364,10 @@ fn run_in_background(
         }
         if !options.config.http_addr.is_empty() {
             if io::stdout().is_terminal() || entry.is_some() {
-                let must_join = matches!(entry, Some(Entry::Join(_) | Entry::Rejoin));
+                let must_join = matches!(
+                    entry,
+                    Some(ClusterEntryMode::Join(_) | ClusterEntryMode::Rejoin)
+                );
                 return summary::print(&client, &options, must_join).await;
             }
             warn_unresolved(&client, &options.peers).await;
@@ -364,8 +379,8 @@ fn run_in_background(
 }
 
 /// Fails if a daemon runs, or is about to.
-async fn check_no_daemon(options: &LaunchOptions, client: &Client) -> Outcome {
-    if Lock::holder(&options.paths.run_dir).is_some() {
+async fn check_no_daemon(options: &LaunchOptions, client: &DaemonClient) -> Outcome {
+    if DaemonLock::holder(&options.paths.run_dir).is_some() {
         return Err(already_running());
     }
     if presence::is_restart_pending(&options.paths.run_dir) {
@@ -385,14 +400,14 @@ async fn check_no_daemon(options: &LaunchOptions, client: &Client) -> Outcome {
 /// Waits until a daemon that has just been killed has exited.
 fn wait_for_previous_daemon(run_dir: &Path) {
     let until = Instant::now() + KILL_TIMEOUT;
-    while Instant::now() < until && Lock::exiting_holder(run_dir).is_some() {
+    while Instant::now() < until && DaemonLock::exiting_holder(run_dir).is_some() {
         std::thread::sleep(POLL);
     }
 }
 
-/// Returns whether a daemon responds at the control address. The wait is limited, because another program may listen
-/// there and never respond.
-pub(crate) async fn daemon_responds(client: &Client) -> bool {
+/// Returns whether a daemon responds at the control address. The wait is limited, because another
+/// program may listen there and never respond.
+pub(crate) async fn daemon_responds(client: &DaemonClient) -> bool {
     let response = tokio::time::timeout(TIMEOUT, client.request("GET", "/status", &[])).await;
     response.is_ok_and(|answer| answer.is_ok_and(|reply| reply.status / 100 == 2))
 }
@@ -408,11 +423,11 @@ fn already_running() -> Failure {
 /// Runs the daemon in this process.
 fn run_in_foreground(
     options: LaunchOptions,
-    configured: &Configured,
+    configured: &ConfiguredLaunch,
     env: &Env,
     command_lock: Option<File>,
 ) -> Outcome {
-    let lock = Lock::acquire(&options.paths.run_dir).map_err(|e| match e {
+    let lock = DaemonLock::acquire(&options.paths.run_dir).map_err(|e| match e {
         LockError::Held(_) => already_running(),
         LockError::File { .. } => Failure::error(e),
     })?;
@@ -429,7 +444,8 @@ fn run_in_foreground(
         let _ = std::env::set_current_dir("/");
     }
     let result = weave_daemon::run(options);
-    // The lock must last until the process ends, because a thread may still have the database or a port open.
+    // The lock must last until the process ends, because a thread may still have the database or a
+    // port open.
     std::mem::forget(lock);
 
     if result.is_err() {
@@ -438,7 +454,8 @@ fn run_in_foreground(
     result.map_err(|e| failure!("FATA: {e:#}"))
 }
 
-/// Warns before the start, because the daemon's report forgets the loss as soon as a peer has sent the address ring.
+/// Warns before the start, because the daemon's report forgets the loss as soon as a peer has sent
+/// the address ring.
 async fn warn_of_lost_data(options: &LaunchOptions) -> Outcome {
     let store = options.paths.data_dir.join(store::FILE_NAME);
     if store.metadata().is_ok_and(|file| file.len() > 0)
@@ -448,7 +465,7 @@ async fn warn_of_lost_data(options: &LaunchOptions) -> Outcome {
     }
 
     let history = data_loss::history(&options.paths, &Netlink::current().await?).await?;
-    if matches!(history, History::HasRun) {
+    if matches!(history, HostHistory::HasRun) {
         note(&format!(
             "WARNING: this host has run weave before, but {} is missing or empty. It recovers what the other hosts know. \
              Run 'weave doctor' to see whether it needs help.",
@@ -460,7 +477,7 @@ async fn warn_of_lost_data(options: &LaunchOptions) -> Outcome {
 
 /// Refuses a different bridge name while the bridge of the last launch still exists.
 async fn check_bridge(options: &LaunchOptions) -> Outcome {
-    let before = Launched::read(&options.paths.run_dir).map(|launched| launched.bridge);
+    let before = LaunchedOptions::read(&options.paths.run_dir).map(|launched| launched.bridge);
     let Some(before) = before.filter(|before| *before != options.config.weave_bridge) else {
         return Ok(());
     };
@@ -476,9 +493,9 @@ async fn check_bridge(options: &LaunchOptions) -> Outcome {
 }
 
 async fn wait_until_ready(
-    starting: &mut Starting,
+    starting: &mut StartingDaemon,
     options: &LaunchOptions,
-    client: &Client,
+    client: &DaemonClient,
 ) -> Outcome {
     let started = Instant::now();
     let mut printed = !io::stderr().is_terminal();
@@ -499,8 +516,9 @@ async fn wait_until_ready(
     }
 }
 
-/// Prints a note if this host cannot use BPF, since traffic is then slower or less protected than expected.
-async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
+/// Prints a note if this host cannot use BPF, since traffic is then slower or less protected than
+/// expected.
+async fn warn_no_fast_path(options: &LaunchOptions, client: &DaemonClient) {
     if options.config.no_fastdp || options.config.http_addr.is_empty() {
         return;
     }
@@ -533,7 +551,11 @@ async fn warn_blocking_chains(options: &LaunchOptions) {
     }
 }
 
-async fn is_ready(starting: &Starting, options: &LaunchOptions, client: &Client) -> bool {
+async fn is_ready(
+    starting: &StartingDaemon,
+    options: &LaunchOptions,
+    client: &DaemonClient,
+) -> bool {
     // If the control API can't be reached, the lock is the only sign that the daemon is ready.
     starting.daemon(&options.paths.run_dir).is_some()
         && (has_no_api(options) || daemon_responds(client).await)

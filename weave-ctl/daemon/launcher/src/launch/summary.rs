@@ -1,9 +1,10 @@
-//! Output of `weave launch` at a terminal: waits for the first connections, and says what came of them.
+//! Output of `weave launch` at a terminal: waits for the first connections, and says what came of
+//! them.
 
 use std::time::{Duration, Instant};
 
 use weave_api_types::Report;
-use weave_client::client::Client;
+use weave_client::client::DaemonClient;
 use weave_client::peers::resolve;
 use weave_daemon::options::LaunchOptions;
 use weave_doctor::HostFacts;
@@ -11,7 +12,8 @@ use weave_doctor::joining::describe;
 
 use crate::{Failure, Outcome, note, out};
 
-/// How long connections get to settle after the latest host has appeared. Reporting sooner would show a new connection as blocked.
+/// How long connections get to settle after the latest host has appeared. Reporting sooner would
+/// show a new connection as blocked.
 const LIMIT: Duration = Duration::from_secs(8);
 /// Time limit of the whole wait, as hosts may keep appearing.
 const TOTAL_LIMIT: Duration = Duration::from_secs(30);
@@ -22,8 +24,13 @@ const POLL: Duration = Duration::from_millis(100);
 /// Waits for the connections, and prints their state.
 ///
 /// # Errors
-/// If the daemon doesn't answer. With `must_join`, also if no traffic flows to another host in the end.
-pub(super) async fn print(client: &Client, options: &LaunchOptions, must_join: bool) -> Outcome {
+/// If the daemon doesn't answer. With `must_join`, also if no traffic flows to another host in the
+/// end.
+pub(super) async fn print(
+    client: &DaemonClient,
+    options: &LaunchOptions,
+    must_join: bool,
+) -> Outcome {
     let has_peers = options.resume || !options.peers.is_empty();
     if has_peers {
         note("Connecting to the other hosts...");
@@ -52,7 +59,8 @@ pub(super) async fn print(client: &Client, options: &LaunchOptions, must_join: b
             latest_host = Instant::now();
         }
 
-        // A busy host may take longer than the short limit, which must not turn a successful `join` into a failure.
+        // A busy host may take longer than the short limit, which must not turn a successful `join`
+        // into a failure.
         let would_fail = must_join && !joining.has_joined;
         let is_over =
             (latest_host.elapsed() >= LIMIT && !would_fail) || started.elapsed() >= TOTAL_LIMIT;

@@ -41,7 +41,7 @@ fn options_with(text: &str, vars: &[(&str, &str)]) -> Result<LaunchOptions, Fail
     let args = args(text)?;
     let env = env(vars);
 
-    let mut layers = layers::Layers {
+    let mut layers = layers::ConfigLayers {
         given: env.layer()?,
         ..Default::default()
     };
@@ -590,7 +590,7 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
         "rekey-after = '0'",
     ] {
         std::fs::write(&path, format!("ipalloc-range = '10.2.0.0/16'\n{mistake}")).unwrap();
-        let layers = layers::Layers {
+        let layers = layers::ConfigLayers {
             file: weave_config::file::read(&path).unwrap(),
             ..Default::default()
         };

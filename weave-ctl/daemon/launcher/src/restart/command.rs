@@ -1,4 +1,5 @@
-//! `weave restart` (cli.md 4.15): replaces the daemon by one of this program, while the fast path goes on.
+//! `weave restart` (cli.md 4.15): replaces the daemon by one of this program, while the fast path
+//! goes on.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -27,8 +28,8 @@ const OF_PARENT: [&str; 8] = [
 ];
 /// Number of log lines that are shown if the service does not start.
 const LOG_LINES: usize = 8;
-/// File in the run directory whose lock lets one start, restart, restore or change of options happen at a time.
-/// Only root can open it, and it is closed on exec.
+/// File in the run directory whose lock lets one start, restart, restore or change of options
+/// happen at a time. Only root can open it, and it is closed on exec.
 const LOCK: &str = "weave-restart.lock";
 
 /// Replaces the daemon by one with the current configuration.
@@ -37,13 +38,13 @@ const LOCK: &str = "weave-restart.lock";
 /// If no daemon runs, the configuration is invalid, or the new daemon doesn't start.
 pub fn restart(env: &Env) -> Outcome {
     let lock = lock(env)?;
-    let running = Running::find(env)?;
+    let running = RunningDaemon::find(env)?;
 
     if let Some(layers) = saved::read(&env.paths)? {
         let wanted = with_current_file(&layers, env)
             .map_err(|failure| failure!("{}\nThe daemon keeps running unchanged.", failure.text))?;
         // For any other daemon, `launch` checks the certificates, in that daemon's environment.
-        if matches!(running, Running::Service) && wanted.file != layers.file {
+        if matches!(running, RunningDaemon::Service) && wanted.file != layers.file {
             let options = checked(&wanted, env)?;
             check_tls(&options.proxy, &options.docker_api)?;
         }
@@ -60,7 +61,8 @@ pub fn restart(env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Waits until no other command starts or restarts the daemon. Others wait until the returned file is closed.
+/// Waits until no other command starts or restarts the daemon. Others wait until the returned file
+/// is closed.
 pub(crate) fn lock(env: &Env) -> Result<fs::File, Failure> {
     need_root()?;
 
@@ -84,18 +86,19 @@ fn lock_failure(path: &std::path::Path, error: &io::Error) -> Failure {
 }
 
 /// Running daemon, by the way in which it was started.
-pub(crate) enum Running {
+pub(crate) enum RunningDaemon {
     /// Daemon that `weave launch` has started, with its environment variables.
     Launched(Vec<(OsString, OsString)>),
     /// Daemon that systemd has started with the options in `/etc/default/weave`.
     Service,
 }
 
-impl Running {
+impl RunningDaemon {
     /// Finds the daemon.
     ///
     /// # Errors
-    /// If there is none, if only its parent can start it again, or if a new one could open too few files.
+    /// If there is none, if only its parent can start it again, or if a new one could open too few
+    /// files.
     pub(crate) fn find(env: &Env) -> Result<Self, Failure> {
         let pid =
             stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
@@ -126,7 +129,8 @@ impl Running {
         }
     }
 
-    /// Ends the daemon, if it still runs, and starts a new one with the saved options. `lock` comes from [`lock`].
+    /// Ends the daemon, if it still runs, and starts a new one with the saved options. `lock` comes
+    /// from [`lock`].
     pub(crate) fn replace(&self, env: &Env, lock: &fs::File) -> Outcome {
         progress("Restarting the daemon...");
         match self {
@@ -171,7 +175,8 @@ fn cannot_start(error: io::Error) -> Failure {
     failure!("cannot start the daemon: {error}")
 }
 
-/// Runs `weave launch --resume` in the environment of the old daemon, which may differ from that of this shell.
+/// Runs `weave launch --resume` in the environment of the old daemon, which may differ from that of
+/// this shell.
 fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
     let program = std::env::current_exe().map_err(cannot_start)?;
     let mut launch = Command::new(program);
@@ -184,9 +189,11 @@ fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
             .cloned(),
     );
 
-    // An interruption between the end of the old daemon and the start of the new one would leave none.
+    // An interruption between the end of the old daemon and the start of the new one would leave
+    // none.
     in_own_session(&mut launch);
-    // The launch outlives an interruption and saves the options at its end, so it has to hold the lock too.
+    // The launch outlives an interruption and saves the options at its end, so it has to hold the
+    // lock too.
     launch
         .stdin(lock.try_clone().map_err(cannot_start)?)
         .stdout(Stdio::null());

@@ -1,5 +1,5 @@
-//! Restart of the daemon on request, and after a crash or a reboot: by systemd if the host has it, else by a supervisor
-//! process.
+//! Restart of the daemon on request, and after a crash or a reboot: by systemd if the host has it,
+//! else by a supervisor process.
 
 mod command;
 pub(super) mod supervisor;
@@ -8,13 +8,13 @@ pub(super) mod systemd;
 use std::path::Path;
 
 pub use command::restart;
-pub(super) use command::{Running, lock};
+pub(super) use command::{RunningDaemon, lock};
 use weave_daemon::standby;
 
 use super::Paths;
 
-/// Environment variable that tells the daemon how it was started: [`ONCE`], or a random launch ID if it will be
-/// restarted.
+/// Environment variable that tells the daemon how it was started: [`ONCE`], or a random launch ID
+/// if it will be restarted.
 pub(super) const DETACHED: &str = "WEAVE_DETACHED";
 pub(super) const ONCE: &str = "1";
 
@@ -34,7 +34,7 @@ pub(super) fn cancel(paths: &Paths, at_boot: AtBoot) -> bool {
     if standby::is_needed_by_docker(paths) {
         systemd::keep_standby();
         standby::expect_no_daemon(paths);
-    } else if weave_linux::process::lock::Lock::holder(&paths.run_dir).is_none() {
+    } else if weave_linux::process::lock::DaemonLock::holder(&paths.run_dir).is_none() {
         if standby::keeps_dns_port(&paths.run_dir) {
             // The standby process then releases the port, unless containers use it.
             standby::expect_no_daemon(paths);
@@ -61,7 +61,8 @@ pub(super) fn end_standby(run_dir: &Path) {
     standby::end(run_dir);
 }
 
-/// Makes sure that Docker gets answers although no daemon has started, as at a boot without systemd.
+/// Makes sure that Docker gets answers although no daemon has started, as at a boot without
+/// systemd.
 pub(super) fn after_failed_launch(paths: &Paths) {
     if crate::need_root().is_ok() && !standby::is_running(&paths.run_dir) {
         standby::expect_no_daemon(paths);

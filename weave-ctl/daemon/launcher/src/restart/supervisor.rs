@@ -1,4 +1,5 @@
-//! `weave supervise`: starts the daemon and restarts it after a crash or a hang, on hosts without systemd.
+//! `weave supervise`: starts the daemon and restarts it after a crash or a hang, on hosts without
+//! systemd.
 //!
 //! `weave launch` starts the supervisor, which ends when the daemon ends without an error.
 
@@ -29,12 +30,13 @@ use crate::{Failure, Outcome, Paths, block_on};
 pub(crate) const COMMAND: &str = "supervise";
 /// Delay between a crash and the first restart, doubled for each further crash.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
-/// Maximum delay before a restart. With the watchdog's timeout added, a hung daemon is replaced within 30 s.
+/// Maximum delay before a restart. With the watchdog's timeout added, a hung daemon is replaced
+/// within 30 s.
 const MAX_DELAY: Duration = Duration::from_secs(4);
 /// Running time after which a crash counts as the first one again.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
-/// Maximum length of the log in bytes before it is rotated, so that a daemon that keeps crashing does not fill the
-/// disk.
+/// Maximum length of the log in bytes before it is rotated, so that a daemon that keeps crashing
+/// does not fill the disk.
 const MAX_LOG_LENGTH: u64 = 8 << 20;
 
 /// Returns whether a supervisor is running.
@@ -42,7 +44,8 @@ pub(crate) fn is_running(run_dir: &Path) -> bool {
     SUPERVISOR.pid(run_dir).is_some()
 }
 
-/// Prevents the supervisor from starting another daemon. The supervisor ends with its current daemon, if any.
+/// Prevents the supervisor from starting another daemon. The supervisor ends with its current
+/// daemon, if any.
 pub(crate) fn prevent_restart(run_dir: &Path) {
     if let Some(pid) = SUPERVISOR.pid(run_dir) {
         // The supervisor may have ended meanwhile.
@@ -55,12 +58,14 @@ pub(super) fn end(run_dir: &Path) {
     SUPERVISOR.end(run_dir);
 }
 
-/// Runs the supervisor. `args` are [`COMMAND`] followed by the daemon's arguments. Standard input stays open while
-/// `launch` waits for the daemon; a daemon that ends during this time is not restarted.
+/// Runs the supervisor. `args` are [`COMMAND`] followed by the daemon's arguments. Standard input
+/// stays open while `launch` waits for the daemon; a daemon that ends during this time is not
+/// restarted.
 pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     SUPERVISOR.set_process_name();
 
-    // An interrupted launch may just have started another supervisor: this daemon will then find the lock held.
+    // An interrupted launch may just have started another supervisor: this daemon will then find
+    // the lock held.
     if !is_running(&paths.run_dir) {
         SUPERVISOR
             .write_pid_file(&paths.run_dir, std::process::id())
@@ -74,8 +79,8 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
         launched_flag.store(true, Ordering::Release);
     });
 
-    // Paths in the arguments are relative to the directory of `launch`. The supervisor itself must not keep a file
-    // system busy.
+    // Paths in the arguments are relative to the directory of `launch`. The supervisor itself must
+    // not keep a file system busy.
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let _ = std::env::set_current_dir("/");
     let ended = block_on(async {
@@ -101,8 +106,9 @@ fn failed(error: io::Error) -> Failure {
     failure!("{COMMAND}: {error}")
 }
 
-/// Runs the daemon and restarts it after each crash. Returns the exit status once the daemon ends without an error,
-/// finds another daemon running, ends before `launched` is set, or ends after the supervisor has received SIGTERM.
+/// Runs the daemon and restarts it after each crash. Returns the exit status once the daemon ends
+/// without an error, finds another daemon running, ends before `launched` is set, or ends after the
+/// supervisor has received SIGTERM.
 async fn supervise(
     words: &[String],
     directory: &Path,
@@ -161,8 +167,8 @@ async fn supervise(
     }
 }
 
-/// Completes when the daemon has sent no heartbeat for the watchdog's timeout. The time is counted in intervals, so that
-/// a pause of the whole host counts as only one interval.
+/// Completes when the daemon has sent no heartbeat for the watchdog's timeout. The time is counted
+/// in intervals, so that a pause of the whole host counts as only one interval.
 async fn wait_for_silence(heartbeats: &mut UnixStream) {
     let mut silence = Duration::ZERO;
     let mut received = [0; 64];

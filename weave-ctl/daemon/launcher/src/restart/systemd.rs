@@ -1,7 +1,8 @@
-//! Integration with systemd: `weave launch` installs the daemon as a service that restarts after a crash and at boot,
-//! with the options of that launch; `weave stop` reverts this.
+//! Integration with systemd: `weave launch` installs the daemon as a service that restarts after a
+//! crash and at boot, with the options of that launch; `weave stop` reverts this.
 //!
-//! The options of a launch go into a drop-in, so an installed unit stays untouched. On a host without the units, they are written from the templates in `contrib/systemd`.
+//! The options of a launch go into a drop-in, so an installed unit stays untouched. On a host
+//! without the units, they are written from the templates in `contrib/systemd`.
 
 use std::fs;
 use std::io::{self, IsTerminal as _};
@@ -57,8 +58,8 @@ const VARIABLES: [&str; 11] = [
 /// Variables that the daemon does not get.
 const EXCLUDED_VARIABLES: [&str; 3] = [DETACHED, "WEAVE_FOREGROUND", "WEAVE_PASSWORD"];
 
-/// Returns the drop-in with the options of the launch. They are not written to `/etc/default/weave`, which belongs to
-/// the administrator.
+/// Returns the drop-in with the options of the launch. They are not written to
+/// `/etc/default/weave`, which belongs to the administrator.
 fn drop_in(unit: &str) -> PathBuf {
     format!("{UNIT_DIR}/{unit}.d/weave-launch.conf").into()
 }
@@ -89,7 +90,8 @@ pub(crate) fn runs(pid: i32) -> bool {
     is_available() && property("MainPID") == pid.to_string()
 }
 
-/// Returns whether the unit ends its daemon by the signal that keeps traffic flowing, when it is restarted.
+/// Returns whether the unit ends its daemon by the signal that keeps traffic flowing, when it is
+/// restarted.
 pub(super) fn restart_keeps_traffic() -> bool {
     property("RestartKillSignal") == libc::SIGUSR1.to_string()
 }
@@ -108,19 +110,20 @@ pub(crate) fn journal() -> Command {
 
 /// How systemd brings up the daemon.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub(crate) enum SystemctlVerb {
     /// Also enables the service at boot.
     Start,
     /// Ends the old daemon first. Whether the service starts at boot stays as it is.
     Restart,
 }
 
-/// Starts the service with these arguments. The returned process ends when the daemon is ready or has failed.
+/// Starts the service with these arguments. The returned process ends when the daemon is ready or
+/// has failed.
 pub(crate) fn start(
     words: &[String],
     launch: &str,
     paths: &Paths,
-    verb: Verb,
+    verb: SystemctlVerb,
 ) -> io::Result<Child> {
     let program = std::env::current_exe()?;
     let words = std::iter::once(program.display().to_string()).chain(words.iter().cloned());
@@ -134,19 +137,20 @@ pub(crate) fn start(
     };
 
     let started = install_and_start(&program, &text, paths, installed, verb);
-    if started.is_err() && verb == Verb::Start {
+    if started.is_err() && verb == SystemctlVerb::Start {
         remove_files(&[SERVICE, STANDBY, SOCKET]);
     }
     started
 }
 
-/// Writes the drop-ins, and the units unless they are `installed`. Then spawns `systemctl` to start the service.
+/// Writes the drop-ins, and the units unless they are `installed`. Then spawns `systemctl` to start
+/// the service.
 fn install_and_start(
     program: &Path,
     service_options: &str,
     paths: &Paths,
     installed: bool,
-    verb: Verb,
+    verb: SystemctlVerb,
 ) -> io::Result<Child> {
     if !installed {
         write_units()?;
@@ -157,11 +161,12 @@ fn install_and_start(
     // `weave logs` would take the file of an earlier daemon for the log of this one.
     let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
 
-    let restarts = verb == Verb::Restart;
+    let restarts = verb == SystemctlVerb::Restart;
     if restarts {
         systemctl_or_fail(&["daemon-reload"])?;
     } else {
-        // `enable` reloads systemd. With `--no-reload`, systemctl would warn about every unit of the host until the next reload.
+        // `enable` reloads systemd. With `--no-reload`, systemctl would warn about every unit of
+        // the host until the next reload.
         systemctl_or_fail(&["enable", SERVICE])?;
         keep_standby();
     }
@@ -181,7 +186,8 @@ fn write_units() -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a unit or a drop-in. systemd shows its settings to all users, and warns about a file that they can't read.
+/// Writes a unit or a drop-in. systemd shows its settings to all users, and warns about a file that
+/// they can't read.
 fn write_unit_file(path: &Path, text: &str) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
@@ -251,8 +257,8 @@ fn options(
     text + &command_lines(words, paths)
 }
 
-/// Lines of a drop-in that replace the command of a service. They also give it access to /home and /tmp, because the
-/// program or the files that options name may be there.
+/// Lines of a drop-in that replace the command of a service. They also give it access to /home and
+/// /tmp, because the program or the files that options name may be there.
 fn command_lines(words: impl Iterator<Item = String>, paths: &Paths) -> String {
     let words: Vec<String> = words.map(|word| quoted_argument(&word)).collect();
     let mut text = "ProtectHome=no\nPrivateTmp=no\n".to_owned();
@@ -294,7 +300,8 @@ pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
     (code, lines.unwrap_or_default())
 }
 
-/// Makes the standby process answer Docker after a reboot, even if the daemon's service is disabled.
+/// Makes the standby process answer Docker after a reboot, even if the daemon's service is
+/// disabled.
 pub(super) fn keep_standby() {
     if is_available() {
         // The unit may be missing or masked.
@@ -329,7 +336,8 @@ pub(crate) fn has_options() -> bool {
     is_available() && drop_in(SERVICE).exists()
 }
 
-/// Stops a unit. A restart by systemd at the same time may cancel the stop, so the call is repeated.
+/// Stops a unit. A restart by systemd at the same time may cancel the stop, so the call is
+/// repeated.
 fn stop_unit(unit: &str) -> io::Result<()> {
     const ATTEMPTS: usize = 10;
 
@@ -340,7 +348,8 @@ fn stop_unit(unit: &str) -> io::Result<()> {
             property_of(unit, "ActiveState").as_str(),
             "inactive" | "failed"
         ) {
-            // A process that failed while it was being stopped would leave the unit in the state "failed".
+            // A process that failed while it was being stopped would leave the unit in the state
+            // "failed".
             let _ = systemctl(&["reset-failed", unit]);
             return Ok(());
         }

@@ -48,7 +48,7 @@ fn request<'a>(ns: &'a Netns, port: &'a str, addrs: &[&str]) -> AttachRequest<'a
         addrs: addresses(addrs),
         bridge: "weave",
         multicast_route: true,
-        limits: Limits::default(),
+        limits: BandwidthLimits::default(),
     }
 }
 
@@ -56,7 +56,7 @@ fn request<'a>(ns: &'a Netns, port: &'a str, addrs: &[&str]) -> AttachRequest<'a
 async fn attach(nl: &Netlink, request: &AttachRequest<'_>) -> Result<Mac, NetError> {
     super::attach(nl, request, |_| std::future::ready(Ok::<_, NetError>(()))).await?;
     Ok(
-        Identity::from_alias(&nl.link(request.port).await?.alias.unwrap())
+        PortIdentity::from_alias(&nl.link(request.port).await?.alias.unwrap())
             .unwrap()
             .mac,
     )
@@ -66,7 +66,7 @@ async fn attach(nl: &Netlink, request: &AttachRequest<'_>) -> Result<Mac, NetErr
 async fn detach(nl: &Netlink, ns: &Netns, gone: &[&str]) {
     let port = nl.link("vethwepl1").await.unwrap();
     let gone = addresses(gone);
-    let mut identity = Identity::from_alias(port.alias.as_ref().unwrap()).unwrap();
+    let mut identity = PortIdentity::from_alias(port.alias.as_ref().unwrap()).unwrap();
     identity
         .addrs
         .retain(|own| gone.iter().all(|removed| removed.ip() != *own));
@@ -383,8 +383,8 @@ fn all_spellings_of_a_named_namespace_have_the_same_id() {
     });
 }
 
-/// The alias of the host end contains exactly the assigned addresses: removed addresses are deleted from the alias, and
-/// addresses that the container has added itself are never included.
+/// The alias of the host end contains exactly the assigned addresses: removed addresses are deleted
+/// from the alias, and addresses that the container has added itself are never included.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn the_alias_contains_the_assigned_addresses() {
@@ -392,7 +392,7 @@ async fn the_alias_contains_the_assigned_addresses() {
     let ns = new_netns();
     let stored = || async {
         let alias = nl.link("vethwepl1").await.unwrap().alias.unwrap();
-        Identity::from_alias(&alias).unwrap()
+        PortIdentity::from_alias(&alias).unwrap()
     };
 
     let attached = attach(
@@ -410,7 +410,7 @@ async fn the_alias_contains_the_assigned_addresses() {
         .unwrap();
 
     let identity =
-        |texts: &[&str]| Identity::new(attached, addresses(texts).iter().map(IpNetwork::ip));
+        |texts: &[&str]| PortIdentity::new(attached, addresses(texts).iter().map(IpNetwork::ip));
     assert_eq!(
         stored().await,
         identity(&["10.32.0.1/12", "10.2.1.1/24", "10.2.2.1/24"])

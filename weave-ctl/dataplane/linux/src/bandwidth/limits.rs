@@ -19,7 +19,8 @@ const MIN_RATE: u64 = 1_000;
 const MAX_RATE: u64 = 1_000_000_000_000_000;
 /// Largest burst in bytes.
 const MAX_BURST: u64 = 1 << 30;
-/// Default burst size, in milliseconds of traffic at the full rate. With 25 ms a busy host stays 7 % below the rate.
+/// Default burst size, in milliseconds of traffic at the full rate. With 25 ms a busy host stays 7
+/// % below the rate.
 const BURST_MS: u64 = 100;
 /// Rate that removes a limit.
 const NONE: &str = "none";
@@ -45,14 +46,14 @@ pub enum InvalidLimit {
 
 /// Limit of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limit {
+pub struct BandwidthLimit {
     /// Bits per second, including Ethernet headers; 0 for no limit.
     pub(super) rate: u64,
     /// Bytes that may pass at once after a pause; 0 for a size that suits the rate.
     pub(super) burst: u64,
 }
 
-impl Limit {
+impl BandwidthLimit {
     /// Creates a limit from bits per second (0: unlimited) and a burst in bytes (0: default).
     ///
     /// # Errors
@@ -92,14 +93,14 @@ impl Limit {
 
 /// Limits of a container's interface. The default is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
+pub struct BandwidthLimits {
     /// Limit of traffic to the container.
-    pub ingress: Limit,
+    pub ingress: BandwidthLimit,
     /// Limit of traffic from the container.
-    pub egress: Limit,
+    pub egress: BandwidthLimit,
 }
 
-impl Limits {
+impl BandwidthLimits {
     /// Parses a rate (`100mbit`, or `none`) and a burst (`1mb`), which apply to each direction.
     ///
     /// # Errors
@@ -115,7 +116,7 @@ impl Limits {
             parse(text, &BYTE_UNITS).ok_or_else(|| InvalidLimit::Burst(text.to_owned()))
         })?;
 
-        let limit = Limit::new(rate, burst)?;
+        let limit = BandwidthLimit::new(rate, burst)?;
         Ok(Self {
             ingress: limit,
             egress: limit,
@@ -145,10 +146,10 @@ impl Limits {
         )
     }
 
-    /// Parses the result of [`Limits::encode`].
+    /// Parses the result of [`BandwidthLimits::encode`].
     pub(super) fn decode(text: &str) -> Option<Self> {
         let mut numbers = text.split('-').map(|number| number.parse().ok());
-        let mut next = || Limit::new(numbers.next()??, numbers.next()??).ok();
+        let mut next = || BandwidthLimit::new(numbers.next()??, numbers.next()??).ok();
         Some(Self {
             ingress: next()?,
             egress: next()?,
@@ -157,7 +158,7 @@ impl Limits {
 }
 
 /// `rate=100mbit burst=1mb`; with the prefixes `ingress-` and `egress-` if the directions differ.
-impl fmt::Display for Limits {
+impl fmt::Display for BandwidthLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let words: Vec<String> = if self.ingress == self.egress {
             self.ingress.words("").collect()
@@ -204,9 +205,9 @@ mod tests {
             ("1001bit", Some("0.5MB"), "rate=1001bit burst=512kb"),
             ("none", None, ""),
         ] {
-            let limits = Limits::parse(rate, burst).unwrap();
+            let limits = BandwidthLimits::parse(rate, burst).unwrap();
             assert_eq!(limits.to_string(), shown);
-            assert_eq!(Limits::decode(&limits.encode()), Some(limits));
+            assert_eq!(BandwidthLimits::decode(&limits.encode()), Some(limits));
         }
     }
 
@@ -223,10 +224,13 @@ mod tests {
             "99999999999999gbit",
             "ä",
         ] {
-            assert!(Limits::parse(rate, None).is_err(), "{rate}");
+            assert!(BandwidthLimits::parse(rate, None).is_err(), "{rate}");
         }
         for burst in ["", "0kb", "1mbit", "2gb"] {
-            assert!(Limits::parse("1mbit", Some(burst)).is_err(), "{burst}");
+            assert!(
+                BandwidthLimits::parse("1mbit", Some(burst)).is_err(),
+                "{burst}"
+            );
         }
     }
 }

@@ -1,25 +1,28 @@
-//! Bandwidth limits of containers (docs/reference/services.md). The host enforces them, so that no container can change them:
+//! Bandwidth limits of containers (docs/reference/services.md). The host enforces them, so that no
+//! container can change them:
 //!
 //! ```text
 //! to the container:    bridge ─▶ token bucket of the port ─▶ container
 //! from the container:  container ─▶ BPF program of the port ─▶ token bucket of an IFB device ─▶ bridge
 //! ```
 //!
-//! The kernel queues only frames that leave a device, so frames from the container are redirected through an IFB
-//! (intermediate functional block) device. The limits are stored in an alternative name of the port (Linux 5.5), which
-//! lasts exactly as long as the port, and whose changes the kernel reports to the daemon.
+//! The kernel queues only frames that leave a device, so frames from the container are redirected
+//! through an IFB (intermediate functional block) device. The limits are stored in an alternative
+//! name of the port (Linux 5.5), which lasts exactly as long as the port, and whose changes the
+//! kernel reports to the daemon.
 //!
 //! # Limits and the fast path
 //!
-//! Bandwidth limits are token buckets of the kernel (`weave-ctl/dataplane/linux/src/bandwidth/mod.rs`). The BPF
-//! programs check the frames of a limited port as usual, but leave them to the bridge, because a redirection would
-//! bypass the queues. The mark for this is in the entry of the MAC address, so other containers need no additional
-//! lookup.
+//! Bandwidth limits are token buckets of the kernel
+//! (`weave-ctl/dataplane/linux/src/bandwidth/mod.rs`). The BPF programs check the frames of a
+//! limited port as usual, but leave them to the bridge, because a redirection would bypass the
+//! queues. The mark for this is in the entry of the MAC address, so other containers need no
+//! additional lookup.
 
 mod limits;
 pub(crate) mod tc;
 
-pub use limits::{InvalidLimit, Limit, Limits};
+pub use limits::{BandwidthLimit, BandwidthLimits, InvalidLimit};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, Prop};
 use rtnetlink::LinkUnspec;
 
@@ -31,20 +34,21 @@ use super::{NetError, Netlink};
 const IFB_PREFIX: &str = "weavebw";
 /// Separator in the alternative name of a port, between the name of its IFB device and the limits.
 const SEPARATOR: &str = "-limit-";
-/// Length of a jumbo frame, in bytes. Bursts are at least this long, because the MTU of a container may be raised after
-/// its limit was set.
+/// Length of a jumbo frame, in bytes. Bursts are at least this long, because the MTU of a container
+/// may be raised after its limit was set.
 const JUMBO_FRAME: u32 = 9216;
 /// Length of an Ethernet header with a VLAN tag, in bytes.
 const ETHERNET_HEADER: u32 = 18;
 
-/// Returns the limits that are stored in the alternative names of a device. The newest name takes precedence.
-pub(crate) fn stored(names: &[Prop]) -> Limits {
+/// Returns the limits that are stored in the alternative names of a device. The newest name takes
+/// precedence.
+pub(crate) fn stored(names: &[Prop]) -> BandwidthLimits {
     names
         .iter()
         .rev()
         .find_map(|name| match name {
             Prop::AltIfName(name) => {
-                Limits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(SEPARATOR)?.1)
+                BandwidthLimits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(SEPARATOR)?.1)
             }
             _ => None,
         })
@@ -52,7 +56,7 @@ pub(crate) fn stored(names: &[Prop]) -> Limits {
 }
 
 /// Returns the alternative name in which a port stores these limits.
-fn alt_name(port: &Link, limits: Limits) -> Vec<Prop> {
+fn alt_name(port: &Link, limits: BandwidthLimits) -> Vec<Prop> {
     let name = format!("{}{SEPARATOR}{}", ifb_name(port), limits.encode());
     vec![Prop::AltIfName(name)]
 }
@@ -70,13 +74,14 @@ pub(crate) fn is_ifb(link: &Link) -> bool {
 ///
 /// # Errors
 /// If the kernel refuses. The previous limits then stay.
-pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetError> {
+pub async fn set(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(), NetError> {
     if limits == port.bandwidth {
         return Ok(());
     }
 
     let action = format!("store the bandwidth limit of {}", port.name);
-    // The daemon repairs what the name describes, so the name may exist only while its qdiscs and filters do.
+    // The daemon repairs what the name describes, so the name may exist only while its qdiscs and
+    // filters do.
     if limits.is_set() {
         if let Err(error) = install(nl, port, limits).await {
             // The first error is reported.
@@ -98,8 +103,9 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
     Ok(())
 }
 
-/// Creates the token buckets, IFB device and redirection that the limits need, and removes the others.
-async fn install(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetError> {
+/// Creates the token buckets, IFB device and redirection that the limits need, and removes the
+/// others.
+async fn install(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(), NetError> {
     let guest = match port.peer_nsid.zip(port.peer) {
         Some((nsid, index)) => nl.link_in(nsid, index).await?,
         None => None,
@@ -144,8 +150,8 @@ async fn create_ifb(nl: &Netlink, name: &str) -> Result<Link, NetError> {
     nl.link(name).await
 }
 
-/// Deletes the IFB devices of ports that no longer exist, and restores limits of which another program has removed a
-/// part. `links`: all devices. Returns the names of the restored ports.
+/// Deletes the IFB devices of ports that no longer exist, and restores limits of which another
+/// program has removed a part. `links`: all devices. Returns the names of the restored ports.
 ///
 /// # Errors
 /// If the kernel refuses.
@@ -168,7 +174,7 @@ pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetE
 
     let buckets = tc::devices_with_bucket(nl).await?;
     for port in limited {
-        let Limits { ingress, egress } = port.bandwidth;
+        let BandwidthLimits { ingress, egress } = port.bandwidth;
         let name = ifb_name(port);
         let has_ifb = links
             .iter()

@@ -1,5 +1,5 @@
-//! Traffic control through netlink: token bucket filters (tc-tbf(8)), and the redirection of a device's incoming frames
-//! (tc-mirred(8)).
+//! Traffic control through netlink: token bucket filters (tc-tbf(8)), and the redirection of a
+//! device's incoming frames (tc-mirred(8)).
 
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage as Message;
@@ -9,7 +9,7 @@ use netlink_packet_route::tc::{
     TcMirrorActionType, TcOption, TcU32Key, TcU32Selector, TcU32SelectorFlags,
 };
 
-use super::Limit;
+use super::BandwidthLimit;
 use crate::filter::ingress_filter;
 use crate::link::Link;
 use crate::{NetError, Netlink, TcDirection};
@@ -28,8 +28,8 @@ const TCA_TBF_BURST: u16 = 6;
 const TC_LINKLAYER_ETHERNET: u8 = 1;
 /// Length of the queue, in milliseconds of traffic at the full rate.
 const QUEUE_MS: u64 = 50;
-/// Additional room in the queue, in bytes: four GSO packets. With room for only one, TCP with the congestion control
-/// BBR keeps losing packets at low rates.
+/// Additional room in the queue, in bytes: four GSO packets. With room for only one, TCP with the
+/// congestion control BBR keeps losing packets at low rates.
 const QUEUE_ROOM: u64 = 256 << 10;
 /// Maximum length of the queue, in bytes.
 const MAX_QUEUE: u64 = 32 << 20;
@@ -41,12 +41,12 @@ fn message(link: &Link, parent: TcHandle, handle: TcHandle) -> TcMessage {
     message
 }
 
-/// Limits the frames that leave a device. `frame`: length of the longest frame, in bytes. The burst is raised to this
-/// length, because a token bucket drops frames that exceed its burst.
+/// Limits the frames that leave a device. `frame`: length of the longest frame, in bytes. The burst
+/// is raised to this length, because a token bucket drops frames that exceed its burst.
 pub(super) async fn set_bucket(
     nl: &Netlink,
     link: &Link,
-    limit: Limit,
+    limit: BandwidthLimit,
     frame: u32,
 ) -> Result<(), NetError> {
     let rate = limit.rate / 8;
@@ -56,7 +56,8 @@ pub(super) async fn set_bucket(
     };
     let queue = (rate * QUEUE_MS / 1000 + QUEUE_ROOM).min(MAX_QUEUE);
 
-    // `struct tc_tbf_qopt`: rate, no peak rate, queue length, and two times that the kernel computes from the burst.
+    // `struct tc_tbf_qopt`: rate, no peak rate, queue length, and two times that the kernel
+    // computes from the burst.
     let parameters: [&[u8]; 5] = [
         &[0, TC_LINKLAYER_ETHERNET, 0, 0, 0, 0, 0, 0],
         &saturated_u32_bytes(rate),

@@ -1,7 +1,9 @@
-//! Finds nftables chains of other programs that drop weave traffic, by evaluating their rules for sample packets. A
-//! condition that cannot be evaluated counts as not matching.
+//! Finds nftables chains of other programs that drop weave traffic, by evaluating their rules for
+//! sample packets. A condition that cannot be evaluated counts as not matching.
 //!
-//! A [`Ruleset`] is read from the JSON output of `nft`. Each kind of weave traffic is represented by a [`Packet`], and every base chain that drops one is reported as a [`BlockingChain`], with a command that fixes it.
+//! A [`Ruleset`] is read from the JSON output of `nft`. Each kind of weave traffic is represented
+//! by a [`SamplePacket`], and every base chain that drops one is reported as a [`BlockingChain`],
+//! with a command that fixes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,7 +11,7 @@ use std::ops::RangeInclusive;
 
 use serde_json::Value;
 
-use super::{Traffic, firewalld, mesh_ports, nft};
+use super::{AcceptedTraffic, firewalld, mesh_ports, nft};
 use crate::gateway::{self, Use};
 use crate::{NetError, Netlink, expose, ipv6};
 use weave_types::address::IpNetwork;
@@ -38,17 +40,21 @@ pub struct BlockingChain {
     pub remedy: String,
     /// Whether that command outlasts a reload of the firewall.
     pub is_remedy_permanent: bool,
-    /// Whether the traffic is between exposed subnets and other machines. A firewall may drop such traffic on purpose.
+    /// Whether the traffic is between exposed subnets and other machines. A firewall may drop such
+    /// traffic on purpose.
     pub routed: bool,
 }
 
-/// Returns the chains that drop weave traffic. Returns none if `nft` is missing or has no JSON support.
-pub async fn find(nl: &Netlink, traffic: &Traffic) -> Vec<BlockingChain> {
+/// Returns the chains that drop weave traffic. Returns none if `nft` is missing or has no JSON
+/// support.
+pub async fn find(nl: &Netlink, traffic: &AcceptedTraffic) -> Vec<BlockingChain> {
     let Some(rules) = list(nl).await else {
         return Vec::new();
     };
     // If the lookup fails, only routed traffic is not checked.
-    let routes = Routes::find(nl, traffic).await.unwrap_or_default();
+    let routes = ForwardedNetworks::find(nl, traffic)
+        .await
+        .unwrap_or_default();
     Ruleset::read(&rules).blocking_chains(traffic, &routes)
 }
 
@@ -57,7 +63,8 @@ async fn list(nl: &Netlink) -> Option<Value> {
     serde_json::from_str(&listed.ok()?).ok()
 }
 
-/// Returns the chains with a rule that names this port, and limits, records or changes single packets.
+/// Returns the chains with a rule that names this port, and limits, records or changes single
+/// packets.
 pub async fn watching(nl: &Netlink, port: u16) -> BTreeSet<String> {
     let rules = list(nl).await.unwrap_or_default();
 
@@ -93,15 +100,16 @@ fn watches_port(rule: &[Value], port: u16) -> bool {
 
 /// Networks between which this host forwards weave traffic.
 #[derive(Default)]
-struct Routes {
-    /// Interfaces to other machines, each with an exposed subnet of a family for which IP forwarding is enabled.
+struct ForwardedNetworks {
+    /// Interfaces to other machines, each with an exposed subnet of a family for which IP
+    /// forwarding is enabled.
     external: Vec<(String, IpNetwork)>,
     /// Whether containers have IPv6 addresses.
     ipv6: bool,
 }
 
-impl Routes {
-    async fn find(nl: &Netlink, traffic: &Traffic) -> Result<Self, NetError> {
+impl ForwardedNetworks {
+    async fn find(nl: &Netlink, traffic: &AcceptedTraffic) -> Result<Self, NetError> {
         let links = nl.links().await?;
         let mut subnets: BTreeSet<IpNetwork> =
             traffic.routed().map(|subnet| subnet.network).collect();
@@ -148,7 +156,8 @@ impl Routes {
     }
 }
 
-/// Returns whether the kernel forwards packets from an interface to a subnet. IPv6 has one setting for all interfaces.
+/// Returns whether the kernel forwards packets from an interface to a subnet. IPv6 has one setting
+/// for all interfaces.
 fn is_forwarded(device: &str, subnet: IpNetwork) -> bool {
     let setting = match subnet {
         IpNetwork::V4(_) => format!("/proc/sys/net/ipv4/conf/{device}/forwarding"),
@@ -159,7 +168,7 @@ fn is_forwarded(device: &str, subnet: IpNetwork) -> bool {
 
 /// Sample packet that opens a connection, with the properties that are known.
 #[derive(Clone, Default)]
-struct Packet<'a> {
+struct SamplePacket<'a> {
     /// Netfilter hook that the packet passes.
     hook: &'static str,
     /// Whether the packet is IPv6 instead of IPv4.
@@ -179,7 +188,7 @@ struct Packet<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum ChainVerdict {
     Accept,
     Drop,
 }
@@ -208,7 +217,8 @@ impl<'a> Ruleset<'a> {
                     text(chain, "table"),
                     text(chain, "name"),
                 ];
-                // Our own tables drop on purpose what nobody has exposed, so no remedy may open them.
+                // Our own tables drop on purpose what nobody has exposed, so no remedy may open
+                // them.
                 if name[1] != gateway::TABLE && name[1] != crate::barrier::BACKSTOP_TABLE.1 {
                     all.hooks.push(BaseChain {
                         name,
@@ -233,8 +243,12 @@ impl<'a> Ruleset<'a> {
         all
     }
 
-    fn blocking_chains(&self, traffic: &Traffic, routes: &Routes) -> Vec<BlockingChain> {
-        let mut found: BTreeMap<(Name<'_>, &str), Vec<Packet<'_>>> = BTreeMap::new();
+    fn blocking_chains(
+        &self,
+        traffic: &AcceptedTraffic,
+        routes: &ForwardedNetworks,
+    ) -> Vec<BlockingChain> {
+        let mut found: BTreeMap<(Name<'_>, &str), Vec<SamplePacket<'_>>> = BTreeMap::new();
         for packet in packets(traffic, routes) {
             for BaseChain { name, hook, drops } in &self.hooks {
                 if *hook != packet.hook || !packet.is_seen_by(name[0]) || self.has_weave_npc(*name)
@@ -243,7 +257,7 @@ impl<'a> Ruleset<'a> {
                 }
 
                 let verdict = self.verdict(*name, &packet, MAX_DEPTH);
-                if verdict == Some(Verdict::Drop) || (verdict.is_none() && *drops) {
+                if verdict == Some(ChainVerdict::Drop) || (verdict.is_none() && *drops) {
                     let dropped = found.entry((*name, packet.traffic)).or_default();
                     dropped.push(packet.clone());
                 }
@@ -260,20 +274,21 @@ impl<'a> Ruleset<'a> {
                     "firewalld" => self.change_zone(traffic, &packets),
                     _ => rule(name, &packets),
                 },
-                routed: packets.iter().any(Packet::is_routed),
+                routed: packets.iter().any(SamplePacket::is_routed),
             });
         chains.collect()
     }
 
-    /// Returns whether the table of a chain still enforces Kubernetes' policies for Weave Net. It drops packets on purpose
-    /// until weave takes over, and a remedy would open the policies.
+    /// Returns whether the table of a chain still enforces Kubernetes' policies for Weave Net. It
+    /// drops packets on purpose until weave takes over, and a remedy would open the policies.
     fn has_weave_npc(&self, [family, table, _]: Name<'a>) -> bool {
         self.rules.contains_key(&[family, table, "WEAVE-NPC"])
     }
 
-    /// Returns the commands that assign bridges to a firewalld zone that accepts the packets. For the weave bridge,
-    /// removal from its current zone is sufficient: the daemon then assigns the correct one.
-    fn change_zone(&self, traffic: &Traffic, packets: &[Packet<'_>]) -> String {
+    /// Returns the commands that assign bridges to a firewalld zone that accepts the packets. For
+    /// the weave bridge, removal from its current zone is sufficient: the daemon then assigns the
+    /// correct one.
+    fn change_zone(&self, traffic: &AcceptedTraffic, packets: &[SamplePacket<'_>]) -> String {
         let bridges: BTreeSet<&str> = packets
             .iter()
             .map(|packet| match packet.port {
@@ -310,8 +325,14 @@ _ => format!("firewall-cmd --zone=trusted --change-interface={bridge}"),
             .find(|name| !name.starts_with("policy_"))
     }
 
-    /// Evaluates a chain for a packet; `None` if no rule decides. `depth`: number of nested jumps still allowed.
-    fn verdict(&self, chain: Name<'a>, packet: &Packet<'_>, depth: usize) -> Option<Verdict> {
+    /// Evaluates a chain for a packet; `None` if no rule decides. `depth`: number of nested jumps
+    /// still allowed.
+    fn verdict(
+        &self,
+        chain: Name<'a>,
+        packet: &SamplePacket<'_>,
+        depth: usize,
+    ) -> Option<ChainVerdict> {
         let [family, table, _] = chain;
         for rule in self.rules.get(&chain).into_iter().flatten() {
             for part in *rule {
@@ -323,14 +344,14 @@ _ => format!("firewall-cmd --zone=trusted --change-interface={bridge}"),
                 match kind.as_str() {
                     "match" if packet.matches(value) => {}
                     "counter" | "log" => {}
-                    "accept" => return Some(Verdict::Accept),
-                    "drop" | "reject" => return Some(Verdict::Drop),
+                    "accept" => return Some(ChainVerdict::Accept),
+                    "drop" | "reject" => return Some(ChainVerdict::Drop),
                     "return" => return None,
                     "jump" | "goto" => {
                         let target = value["target"].as_str().unwrap_or_default();
                         // The chains of weave accept its traffic.
                         if target.starts_with("WEAVE-") {
-                            return Some(Verdict::Accept);
+                            return Some(ChainVerdict::Accept);
                         }
                         let below = depth.checked_sub(1)?;
                         let verdict = self.verdict([family, table, target], packet, below);
@@ -355,13 +376,16 @@ fn is_from_interface(part: &Value, interface: &str) -> bool {
 }
 
 /// Returns a sample packet for each kind of traffic that the firewall must accept.
-fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
-    let bridged = Packet {
+fn packets<'a>(
+    traffic: &'a AcceptedTraffic,
+    routes: &'a ForwardedNetworks,
+) -> Vec<SamplePacket<'a>> {
+    let bridged = SamplePacket {
         hook: "forward",
         from: &traffic.bridge,
         to: Some(&traffic.bridge),
         traffic: "packets between containers on the weave bridge",
-        ..Packet::default()
+        ..SamplePacket::default()
     };
 
     let routed = routes.external.iter().flat_map(|(device, subnet)| {
@@ -378,14 +402,14 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
             )
         };
         [
-            Packet {
+            SamplePacket {
                 ipv6,
                 from: device,
                 destination: Some(*subnet),
                 traffic: inbound,
                 ..bridged.clone()
             },
-            Packet {
+            SamplePacket {
                 ipv6,
                 to: Some(device),
                 source: Some(*subnet),
@@ -395,16 +419,16 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
         ]
     });
 
-    let dns_queries = traffic.dns_sources().map(|(port, bridge)| Packet {
+    let dns_queries = traffic.dns_sources().map(|(port, bridge)| SamplePacket {
         hook: "input",
         from: bridge,
         port: Some(port),
         traffic: "queries of containers to WeaveDNS",
-        ..Packet::default()
+        ..SamplePacket::default()
     });
 
     let mut all = vec![bridged.clone()];
-    all.extend(routes.ipv6.then(|| Packet {
+    all.extend(routes.ipv6.then(|| SamplePacket {
         ipv6: true,
         ..bridged.clone()
     }));
@@ -413,7 +437,7 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
 }
 
 /// Returns the shell command that inserts a rule which accepts the packets.
-fn rule([family, table, chain]: Name<'_>, packets: &[Packet<'_>]) -> String {
+fn rule([family, table, chain]: Name<'_>, packets: &[SamplePacket<'_>]) -> String {
     // In tables of the bridge family, `iifname` is the port and `ibrname` the bridge.
     let (from, to) = match family {
         "bridge" => ("ibrname", "obrname"),
@@ -440,11 +464,12 @@ fn rule([family, table, chain]: Name<'_>, packets: &[Packet<'_>]) -> String {
     format!("nft 'insert rule {family} {table} {chain} {conditions}accept'")
 }
 
-/// Returns a condition that matches `field` against the values of all packets, or nothing if no packet has a value.
+/// Returns a condition that matches `field` against the values of all packets, or nothing if no
+/// packet has a value.
 fn set_condition(
     field: &str,
-    packets: &[Packet<'_>],
-    value: impl Fn(&Packet<'_>) -> Option<String>,
+    packets: &[SamplePacket<'_>],
+    value: impl Fn(&SamplePacket<'_>) -> Option<String>,
 ) -> String {
     let values: BTreeSet<String> = packets.iter().filter_map(value).collect();
     if values.is_empty() {
@@ -459,7 +484,7 @@ fn quoted(name: &str) -> String {
     format!("\"{name}\"")
 }
 
-impl Packet<'_> {
+impl SamplePacket<'_> {
     fn is_routed(&self) -> bool {
         self.source.is_some() || self.destination.is_some()
     }
@@ -520,7 +545,8 @@ impl Packet<'_> {
     }
 }
 
-/// Converts an address, a subnet, a range or a set of these to address ranges; `None` if anything else is included.
+/// Converts an address, a subnet, a range or a set of these to address ranges; `None` if anything
+/// else is included.
 fn ranges(wanted: &Value) -> Option<Vec<RangeInclusive<IpAddr>>> {
     if let Some(all) = wanted.as_array().or_else(|| wanted["set"].as_array()) {
         let all: Option<Vec<Vec<_>>> = all.iter().map(ranges).collect();

@@ -1,26 +1,31 @@
-//! Rules by which WeaveDNS answers at port 53 without binding it (control.md 2.4). A socket at that port of any address
-//! would keep other DNS servers, and containers that publish the port, from starting.
+//! Rules by which WeaveDNS answers at port 53 without binding it (control.md 2.4). A socket at that
+//! port of any address would keep other DNS servers, and containers that publish the port, from
+//! starting.
 //!
-//! A query goes to WeaveDNS if no socket waits for it at port 53. The port is rewritten after all other firewall rules, and
-//! back before them, so they see only port 53. This is no NAT: connection tracking would tie a client that keeps its
-//! socket to the server of its first query.
+//! A query goes to WeaveDNS if no socket waits for it at port 53. The port is rewritten after all
+//! other firewall rules, and back before them, so they see only port 53. This is no NAT: connection
+//! tracking would tie a client that keeps its socket to the server of its first query.
 //!
-//! The rules know the sockets of WeaveDNS by `IP_TRANSPARENT`, which no ordinary user can set. So they need no addresses,
-//! and divert nothing once those sockets are closed.
+//! The rules know the sockets of WeaveDNS by `IP_TRANSPARENT`, which no ordinary user can set. So
+//! they need no addresses, and divert nothing once those sockets are closed.
 
-use super::managed::{ManagedTable, Tables};
-use super::{Traffic, nft};
+use super::managed::{ManagedTable, NftTables};
+use super::{AcceptedTraffic, nft};
 use crate::{NetError, Netns};
 
 const FAMILY: &str = "ip";
 const TABLE: &str = "weave-dns";
-const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]);
+const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
 
 /// Checks that the host can have the rules, and changes nothing.
 ///
 /// # Errors
 /// If `nft` or the kernel module `nft_socket` is missing.
-pub async fn check_support(ns: &Netns, traffic: &Traffic, port: u16) -> Result<(), NetError> {
+pub async fn check_support(
+    ns: &Netns,
+    traffic: &AcceptedTraffic,
+    port: u16,
+) -> Result<(), NetError> {
     let script = script(traffic, port)?;
     nft::run_program(ns, "nft", &["--check", "-f", "-"], script)
         .await
@@ -45,11 +50,16 @@ impl DnsRedirect {
         }
     }
 
-    /// Installs the rules unless they are in place. Returns whether another program had changed them.
+    /// Installs the rules unless they are in place. Returns whether another program had changed
+    /// them.
     ///
     /// # Errors
     /// If `nft` fails.
-    pub async fn reconcile(&mut self, ns: &Netns, traffic: &Traffic) -> Result<bool, NetError> {
+    pub async fn reconcile(
+        &mut self,
+        ns: &Netns,
+        traffic: &AcceptedTraffic,
+    ) -> Result<bool, NetError> {
         let script = self.port.map(|port| script(traffic, port)).transpose()?;
         let was_changed = self.table.was_changed(ns).await;
         self.table.set(ns, script).await?;
@@ -61,17 +71,18 @@ pub(super) async fn clear(ns: &Netns) -> Result<(), NetError> {
     TABLES.remove(ns).await
 }
 
-fn script(traffic: &Traffic, port: u16) -> Result<String, NetError> {
+fn script(traffic: &AcceptedTraffic, port: u16) -> Result<String, NetError> {
     let bridge = &traffic.bridge;
     if !nft::is_safe_name(bridge) {
         return Err(NetError::BadName(bridge.clone()));
     }
 
-    // The addresses of the weave bridge are weave's: a server that merely listens on all addresses does not get them.
+    // The addresses of the weave bridge are weave's: a server that merely listens on all addresses
+    // does not get them.
     let is_ours = format!("iifname \"{bridge}\" fib daddr . iif type local socket wildcard 1");
 
-    // A connection is translated only once, so this no-op DNAT keeps a published port 53 from taking the query. It turns connection tracking on, as an
-    // address of the bridge does anyway.
+    // A connection is translated only once, so this no-op DNAT keeps a published port 53 from
+    // taking the query. It turns connection tracking on, as an address of the bridge does anyway.
     let pin = if traffic.subnets.is_empty() {
         String::new()
     } else {

@@ -1,11 +1,12 @@
-//! Adds the weave bridge to firewalld, which drops packets from unknown interfaces. The bridge gets its own zone, which
-//! accepts all traffic, and a policy that allows traffic from other machines into that zone. The rules of
-//! [`crate::gateway`] decide what they reach there.
+//! Adds the weave bridge to firewalld, which drops packets from unknown interfaces. The bridge gets
+//! its own zone, which accepts all traffic, and a policy that allows traffic from other machines
+//! into that zone. The rules of [`crate::gateway`] decide what they reach there.
 //!
-//! Zone and policy are part of firewalld's permanent configuration and survive restarts and reloads. A new zone
-//! requires a reload, which discards all changes that are not permanent. If such changes exist, weave does not reload
-//! firewalld but adds the bridge to the zone `trusted`: containers then reach each other immediately, and other
-//! machines reach exposed subnets after the next reload.
+//! Zone and policy are part of firewalld's permanent configuration and survive restarts and
+//! reloads. A new zone requires a reload, which discards all changes that are not permanent. If
+//! such changes exist, weave does not reload firewalld but adds the bridge to the zone `trusted`:
+//! containers then reach each other immediately, and other machines reach exposed subnets after the
+//! next reload.
 
 use super::nft;
 use crate::{NetError, Netns};
@@ -16,13 +17,13 @@ const ZONE: &str = "weave";
 const POLICY: &str = "weave-exposed";
 /// Built-in zone that accepts all traffic.
 const TRUSTED: &str = "trusted";
-/// Chain in which firewalld selects the zone by interface: before version 2, and since. With its iptables back end
-/// neither exists, and the rules of [`super::iptables`] are sufficient.
+/// Chain in which firewalld selects the zone by interface: before version 2, and since. With its
+/// iptables back end neither exists, and the rules of [`super::iptables`] are sufficient.
 pub(super) const ZONE_CHAINS: [&str; 2] = ["filter_FORWARD_ZONES", "filter_FORWARD_POLICIES"];
 const PERMANENT: &str = "--permanent";
 
-/// Adds the bridge to a zone that accepts all traffic, if firewalld runs and the bridge is in no zone. Returns whether
-/// the bridge was added.
+/// Adds the bridge to a zone that accepts all traffic, if firewalld runs and the bridge is in no
+/// zone. Returns whether the bridge was added.
 ///
 /// # Errors
 /// If `firewall-cmd` fails.
@@ -61,8 +62,8 @@ pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
     Ok(true)
 }
 
-/// Removes the bridge from firewalld and deletes the zone and the policy of weave. A zone chosen by the administrator
-/// is not changed.
+/// Removes the bridge from firewalld and deletes the zone and the policy of weave. A zone chosen by
+/// the administrator is not changed.
 ///
 /// # Errors
 /// If `firewall-cmd` fails.
@@ -108,7 +109,8 @@ async fn zone_rules(ns: &Netns) -> Option<String> {
     None
 }
 
-/// Adds the zone and the policy of weave to the permanent configuration, which takes effect with the next reload.
+/// Adds the zone and the policy of weave to the permanent configuration, which takes effect with
+/// the next reload.
 async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let zone = format!("--zone={ZONE}");
     let policy = format!("--policy={POLICY}");
@@ -135,15 +137,16 @@ async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Returns the zone of an interface; with [`PERMANENT`] in `options`, the zone after the next reload.
+/// Returns the zone of an interface; with [`PERMANENT`] in `options`, the zone after the next
+/// reload.
 async fn zone(ns: &Netns, options: &[&str], interface: &str) -> Option<String> {
     let query = format!("--get-zone-of-interface={interface}");
     let zone = command(ns, &[options, &[&query]].concat()).await.ok()?;
     Some(zone.trim().to_owned())
 }
 
-/// Returns whether the running configuration equals the permanent one, so that a reload is safe. Interfaces of zones
-/// are ignored, because network managers assign them again after a reload.
+/// Returns whether the running configuration equals the permanent one, so that a reload is safe.
+/// Interfaces of zones are ignored, because network managers assign them again after a reload.
 async fn has_no_pending_changes(ns: &Netns) -> bool {
     for list in ["--list-all-zones", "--list-all-policies"] {
         let now = command(ns, &[list]).await;

@@ -1,13 +1,15 @@
-//! Chains of weave in the `filter` tables of iptables, and the jumps to them (control.md 7.3). A host has up to four
-//! such tables: for IPv4 and IPv6, each with the nftables and the legacy back end. A packet that one of them drops
-//! cannot be accepted by another, so each needs the rules. Tables that drop nothing are not changed.
+//! Chains of weave in the `filter` tables of iptables, and the jumps to them (control.md 7.3). A
+//! host has up to four such tables: for IPv4 and IPv6, each with the nftables and the legacy back
+//! end. A packet that one of them drops cannot be accepted by another, so each needs the rules.
+//! Tables that drop nothing are not changed.
 //!
-//! [`Chains`] remembers what it has installed in each [`Table`], so that it can tell a repair from a first installation.
+//! [`IptablesChains`] remembers what it has installed in each [`FilterTable`], so that it can tell
+//! a repair from a first installation.
 
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::{Traffic, nft, weave_net_rules};
+use super::{AcceptedTraffic, nft, weave_net_rules};
 use crate::gateway::Use;
 use crate::{NetError, Netns};
 
@@ -17,7 +19,8 @@ const INPUT: &str = "WEAVE-INPUT";
 const FORWARD: &str = "WEAVE-FORWARD";
 /// Chain that accepts traffic to exposed subnets, as in Weave Net 2.8.
 const EXPOSE: &str = "WEAVE-EXPOSE";
-/// Rule with which Weave Net begins to accept forwarded packets, unless it enforces Kubernetes' policies.
+/// Rule with which Weave Net begins to accept forwarded packets, unless it enforces Kubernetes'
+/// policies.
 const WEAVE_NET_RULE: &str = "-A FORWARD -i weave -o weave -j ACCEPT";
 const CHAINS: [&str; 3] = [INPUT, FORWARD, EXPOSE];
 /// Parts of the messages with which `ip6tables` says that the kernel lacks IPv6 or its table.
@@ -36,47 +39,47 @@ pub enum Backends {
 
 /// Address family and back end of a `filter` table, with the programs that access it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Table {
+struct FilterTable {
     ipv6: bool,
     legacy: bool,
-    programs: Programs,
+    programs: IptablesPrograms,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Programs {
+struct IptablesPrograms {
     list: &'static str,
     restore: &'static str,
 }
 
-const TABLES: [Table; 4] = [
-    Table {
+const TABLES: [FilterTable; 4] = [
+    FilterTable {
         ipv6: false,
         legacy: false,
-        programs: Programs {
+        programs: IptablesPrograms {
             list: "iptables-nft",
             restore: "iptables-nft-restore",
         },
     },
-    Table {
+    FilterTable {
         ipv6: true,
         legacy: false,
-        programs: Programs {
+        programs: IptablesPrograms {
             list: "ip6tables-nft",
             restore: "ip6tables-nft-restore",
         },
     },
-    Table {
+    FilterTable {
         ipv6: false,
         legacy: true,
-        programs: Programs {
+        programs: IptablesPrograms {
             list: "iptables-legacy",
             restore: "iptables-legacy-restore",
         },
     },
-    Table {
+    FilterTable {
         ipv6: true,
         legacy: true,
-        programs: Programs {
+        programs: IptablesPrograms {
             list: "ip6tables-legacy",
             restore: "ip6tables-legacy-restore",
         },
@@ -85,26 +88,26 @@ const TABLES: [Table; 4] = [
 
 /// Installed rules of all tables, used to detect changes by other programs.
 #[derive(Debug, Default)]
-pub struct Chains([Option<Installed>; 4]);
+pub struct IptablesChains([Option<InstalledChains>; 4]);
 
 #[derive(Debug)]
-struct Installed {
+struct InstalledChains {
     /// Script that installed the rules.
     script: String,
     /// Installed rules in the format of `iptables -S`.
     listed_rules: Vec<String>,
 }
 
-impl Chains {
-    /// Installs missing or changed rules in each table that may drop packets. Returns whether another program had
-    /// changed the rules.
+impl IptablesChains {
+    /// Installs missing or changed rules in each table that may drop packets. Returns whether
+    /// another program had changed the rules.
     ///
     /// # Errors
     /// The first error. All other tables are processed nevertheless.
     pub async fn reconcile(
         &mut self,
         ns: &Netns,
-        traffic: &Traffic,
+        traffic: &AcceptedTraffic,
         backends: Backends,
     ) -> Result<bool, NetError> {
         let mut repaired = false;
@@ -124,12 +127,14 @@ impl Chains {
     }
 }
 
-/// Returns whether the legacy back end has a `filter` table. The kernel sends no notifications when its rules change.
+/// Returns whether the legacy back end has a `filter` table. The kernel sends no notifications when
+/// its rules change.
 pub async fn has_legacy(ns: &Netns) -> bool {
     legacy(ns, "ip").await || legacy(ns, "ip6").await
 }
 
-/// Returns whether `/proc/net` lists a `filter` table of the legacy back end, for the family `ip` or `ip6`.
+/// Returns whether `/proc/net` lists a `filter` table of the legacy back end, for the family `ip`
+/// or `ip6`.
 async fn legacy(ns: &Netns, family: &str) -> bool {
     let names = format!("{family}_tables_names");
     let read =
@@ -168,7 +173,7 @@ pub(super) async fn restore(
     nft::run_program(ns, program, &args, script).await.map(drop)
 }
 
-impl Programs {
+impl IptablesPrograms {
     /// Returns the rules of the table in the format of `iptables -S`.
     async fn list_rules(self, ns: &Netns) -> Result<String, NetError> {
         let args = [&WAIT_FOR_LOCK[..], &["-S"]].concat();
@@ -176,12 +181,12 @@ impl Programs {
     }
 }
 
-impl Table {
+impl FilterTable {
     async fn reconcile(
         &self,
         ns: &Netns,
-        traffic: &Traffic,
-        installed: &mut Option<Installed>,
+        traffic: &AcceptedTraffic,
+        installed: &mut Option<InstalledChains>,
     ) -> Result<bool, NetError> {
         let previous = installed.take();
         let Some((programs, rules)) = self.rules(ns).await? else {
@@ -220,7 +225,7 @@ impl Table {
         restore(ns, programs.restore, script).await?;
 
         let now = self.rules(ns).await?;
-        *installed = Some(Installed {
+        *installed = Some(InstalledChains {
             script: chains,
             listed_rules: now
                 .map(|(_, rules)| rules.weave_rules())
@@ -231,8 +236,12 @@ impl Table {
         Ok(known.is_some())
     }
 
-    /// Returns all rules of the table and the programs that access it; `None` if the table is not in use.
-    async fn rules(&self, ns: &Netns) -> Result<Option<(Programs, Rules)>, NetError> {
+    /// Returns all rules of the table and the programs that access it; `None` if the table is not
+    /// in use.
+    async fn rules(
+        &self,
+        ns: &Netns,
+    ) -> Result<Option<(IptablesPrograms, IptablesListing)>, NetError> {
         let family = nft::family(self.ipv6);
         let is_missing = if self.legacy {
             // Listing a legacy table would create it.
@@ -252,7 +261,7 @@ impl Table {
                 } else {
                     ("iptables", "iptables-restore")
                 };
-                let plain = Programs {
+                let plain = IptablesPrograms {
                     list: list_program,
                     restore,
                 };
@@ -270,7 +279,7 @@ impl Table {
         };
 
         match listed {
-            Ok(listed) => Ok(Some((programs, Rules(listed)))),
+            Ok(listed) => Ok(Some((programs, IptablesListing(listed)))),
             // The kernel has no IPv6, or no IPv6 `filter` table.
             Err(error)
                 if self.ipv6 && NO_TABLE.iter().any(|text| error.to_string().contains(text)) =>
@@ -286,7 +295,7 @@ impl Table {
     }
 
     /// Returns the chains of weave for the given jumps, as input for `iptables-restore`.
-    fn chains(&self, jumps: &[Jump], traffic: &Traffic) -> Result<String, NetError> {
+    fn chains(&self, jumps: &[ChainJump], traffic: &AcceptedTraffic) -> Result<String, NetError> {
         let weave = &traffic.bridge;
         let mut names = traffic.dns_bridges.iter().chain([weave]);
         if let Some(bad) = names.find(|name| !nft::is_safe_name(name)) {
@@ -362,25 +371,26 @@ fn accept(chain: &str, condition: &str) -> String {
 }
 
 /// Rules of a table in the format of `iptables -S`.
-struct Rules(String);
+struct IptablesListing(String);
 
 /// Required jump from a built-in chain to a chain of weave.
-struct Jump {
+struct ChainJump {
     from: &'static str,
     to: &'static str,
     exists: bool,
 }
 
-impl Rules {
-    /// Returns the required jumps: from chains that may drop packets, and to chains of weave that exist already.
-    fn jumps(&self) -> Vec<Jump> {
+impl IptablesListing {
+    /// Returns the required jumps: from chains that may drop packets, and to chains of weave that
+    /// exist already.
+    fn jumps(&self) -> Vec<ChainJump> {
         JUMPS
             .into_iter()
             .filter_map(|(from, to)| self.required_jump(from, to))
             .collect()
     }
 
-    fn required_jump(&self, from: &'static str, to: &'static str) -> Option<Jump> {
+    fn required_jump(&self, from: &'static str, to: &'static str) -> Option<ChainJump> {
         let jump = format!("-A {from} -j {to}");
         let rule_start = format!("-A {from} ");
 
@@ -392,7 +402,7 @@ impl Rules {
         let has_chain = self.has_line(&format!("-N {to}"));
         let exists = self.has_line(&jump);
 
-        (drops || has_rules || has_chain).then_some(Jump { from, to, exists })
+        (drops || has_rules || has_chain).then_some(ChainJump { from, to, exists })
     }
 
     fn has_line(&self, wanted: &str) -> bool {
@@ -401,9 +411,10 @@ impl Rules {
 
     /// Returns the rule number for a jump from a built-in chain.
     ///
-    /// The jump takes the place of Weave Net's rules, so that the rules before them still hold. On a Kubernetes node it
-    /// comes after the rules of `weave-npc`, which enforce the network policies until weave does. Otherwise it is first,
-    /// except for the rules at the top that [`goes_first`] selects.
+    /// The jump takes the place of Weave Net's rules, so that the rules before them still hold. On
+    /// a Kubernetes node it comes after the rules of `weave-npc`, which enforce the network
+    /// policies until weave does. Otherwise it is first, except for the rules at the top that
+    /// [`goes_first`] selects.
     fn position(&self, chain: &str) -> usize {
         let start = format!("-A {chain} ");
         let rules: Vec<&str> = self
@@ -420,7 +431,8 @@ impl Rules {
             .iter()
             .rposition(|rule| rule.contains(" -j WEAVE-NPC"));
         let up_to_npc = last_of_npc.map_or(0, |index| index + 1);
-        // The controller's rules rely on the fixed ones that follow them, which drop what it has not accepted.
+        // The controller's rules rely on the fixed ones that follow them, which drop what it has
+        // not accepted.
         let skipped = rules.iter().skip(up_to_npc).take_while(|rule| {
             goes_first(rule) || (last_of_npc.is_some() && weave_net_rules::is_fixed_rule(rule))
         });
@@ -441,7 +453,8 @@ impl Rules {
             .collect()
     }
 
-    /// Returns input for `iptables-restore` that removes the chains of weave; `None` if there are none.
+    /// Returns input for `iptables-restore` that removes the chains of weave; `None` if there are
+    /// none.
     fn removal_script(&self) -> Option<String> {
         let chains: Vec<&str> = CHAINS
             .into_iter()
@@ -451,14 +464,14 @@ impl Rules {
     }
 }
 
-/// Returns whether a rule has to stay ahead of weave's: Docker's jump to the administrator's rules, and those of
-/// kube-proxy, which refuse connections to Services without pods.
+/// Returns whether a rule has to stay ahead of weave's: Docker's jump to the administrator's rules,
+/// and those of kube-proxy, which refuse connections to Services without pods.
 fn goes_first(rule: &str) -> bool {
     rule.contains(" -j KUBE-") || rule.ends_with(" -j DOCKER-USER")
 }
 
-/// Returns input for `iptables-restore` that removes `chains`, all jumps to them, and the rules `others` from a table
-/// with the rules `listed`; `None` if `chains` is empty.
+/// Returns input for `iptables-restore` that removes `chains`, all jumps to them, and the rules
+/// `others` from a table with the rules `listed`; `None` if `chains` is empty.
 pub(super) fn removal_script(
     table: &str,
     listed: &str,
@@ -490,7 +503,7 @@ pub(super) fn removal_script(
 mod tests {
 
     use super::*;
-    use crate::gateway::Subnet;
+    use crate::gateway::GatewaySubnet;
     use crate::testing::new_netns;
 
     const FIREWALL: &str = "*filter\n:INPUT DROP [0:0]\n:FORWARD ACCEPT [0:0]\n:DOCKER-USER - [0:0]\n\
@@ -501,18 +514,18 @@ mod tests {
     const WEAVE_NET_RULES: &str =
         "*filter\n:WEAVE-EXPOSE - [0:0]\n-A FORWARD -o weave -j WEAVE-EXPOSE\nCOMMIT\n";
 
-    fn traffic(exposed: &[&str]) -> Traffic {
+    fn traffic(exposed: &[&str]) -> AcceptedTraffic {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        Traffic {
+        AcceptedTraffic {
             bridge: "weave".to_owned(),
             dns: Some(53),
             dns_bridges: set(&["weave", "docker0"]),
-            subnets: Vec::from_iter(exposed.iter().map(|network| Subnet {
+            subnets: Vec::from_iter(exposed.iter().map(|network| GatewaySubnet {
                 network: network.parse().unwrap(),
                 access: Use::Expose,
                 masquerade: true,
             })),
-            ..Traffic::default()
+            ..AcceptedTraffic::default()
         }
     }
 
@@ -610,7 +623,7 @@ mod tests {
     #[ignore = "needs root"]
     async fn tables_that_drop_nothing_are_not_changed() {
         let ns = new_netns();
-        let mut chains = Chains::default();
+        let mut chains = IptablesChains::default();
         let outcome = chains
             .reconcile(&ns, &traffic(&["10.32.0.0/12"]), Backends::All)
             .await;
@@ -628,10 +641,10 @@ mod tests {
         let script = "add table ip6 filter".to_owned();
         nft::run_script(&ns, script).await.unwrap();
         assert!(
-            Table {
+            FilterTable {
                 ipv6: true,
                 legacy: false,
-                programs: Programs {
+                programs: IptablesPrograms {
                     list: "false",
                     restore: "false"
                 }
@@ -646,11 +659,11 @@ mod tests {
     fn rules_that_preceded_those_of_weave_net_still_hold() {
         let own = "-A FORWARD -i eth0 -j DROP";
         assert_eq!(
-            Rules(format!("{own}\n{WEAVE_NET_RULE}\n")).position("FORWARD"),
+            IptablesListing(format!("{own}\n{WEAVE_NET_RULE}\n")).position("FORWARD"),
             2
         );
         assert_eq!(
-            Rules(format!("{WEAVE_NET_RULE}\n{own}\n")).position("FORWARD"),
+            IptablesListing(format!("{WEAVE_NET_RULE}\n{own}\n")).position("FORWARD"),
             1
         );
     }
@@ -667,6 +680,6 @@ mod tests {
 -A FORWARD -m conntrack --ctstate NEW -j KUBE-SERVICES
 -A FORWARD -j REJECT
 ";
-        assert_eq!(Rules(rules.to_owned()).position("FORWARD"), 8);
+        assert_eq!(IptablesListing(rules.to_owned()).position("FORWARD"), 8);
     }
 }

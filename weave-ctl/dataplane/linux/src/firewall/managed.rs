@@ -1,18 +1,19 @@
-//! Keeps tables of nftables as weave has written them, although other programs may flush or change them at any time.
+//! Keeps tables of nftables as weave has written them, although other programs may flush or change
+//! them at any time.
 
 use super::nft;
 use crate::{NetError, Netns};
 
 /// Tables that one script replaces, in one transaction.
 #[derive(Clone, Copy, Debug)]
-pub struct Tables {
+pub struct NftTables {
     /// Family and name of each table.
     names: &'static [(&'static str, &'static str)],
     /// Removes those parts from a listing that packets change, other than counters.
     without_state: fn(&str) -> String,
 }
 
-impl Tables {
+impl NftTables {
     pub(crate) const fn new(names: &'static [(&'static str, &'static str)]) -> Self {
         Self {
             names,
@@ -55,50 +56,53 @@ impl Tables {
 
 /// Last known state of the kernel's tables.
 #[derive(Debug)]
-enum State {
+enum ManagedTableState {
     /// They may differ from the script.
     Unknown,
     Absent,
-    /// The script has run, and the kernel has then listed this; `None` if the listing has failed, or a flush has preceded it.
+    /// The script has run, and the kernel has then listed this; `None` if the listing has failed,
+    /// or a flush has preceded it.
     Installed(Option<String>),
 }
 
-/// [`Tables`] with their wanted content.
+/// [`NftTables`] with their wanted content.
 #[derive(Debug)]
 pub struct ManagedTable {
-    tables: Tables,
+    tables: NftTables,
     script: Option<String>,
-    state: State,
+    state: ManagedTableState,
 }
 
 impl ManagedTable {
     /// Takes charge of tables, without touching the kernel yet.
     #[must_use]
-    pub fn new(tables: Tables) -> Self {
+    pub fn new(tables: NftTables) -> Self {
         Self {
             tables,
             script: None,
-            state: State::Unknown,
+            state: ManagedTableState::Unknown,
         }
     }
 
-    /// Assumes that the tables of an earlier daemon are correct until the next [`Self::set`]. Returns whether there are any.
+    /// Assumes that the tables of an earlier daemon are correct until the next [`Self::set`].
+    /// Returns whether there are any.
     pub async fn adopt(&mut self, ns: &Netns) -> bool {
         if let Some(listed) = self.tables.list(ns).await {
-            self.state = State::Installed(Some(listed));
+            self.state = ManagedTableState::Installed(Some(listed));
         }
         self.is_installed()
     }
 
-    /// Runs a script that replaces the tables, or removes them for `None`. Returns false if they were known to be like that.
+    /// Runs a script that replaces the tables, or removes them for `None`. Returns false if they
+    /// were known to be like that.
     ///
     /// # Errors
     /// If `nft` is missing or fails. The next call tries again.
     pub async fn set(&mut self, ns: &Netns, script: Option<String>) -> Result<bool, NetError> {
         let is_current = match self.state {
-            State::Unknown => false,
-            State::Absent => script.is_none(),
-            State::Installed(_) => script.is_some() && script == self.script,
+            ManagedTableState::Unknown => false,
+            ManagedTableState::Absent => script.is_none(),
+            ManagedTableState::Installed(_) => script.is_some() && script == self.script,
         };
         if is_current {
             return Ok(false);
@@ -109,18 +113,19 @@ impl ManagedTable {
         self.script.clone_from(&script);
         if let Some(script) = script {
             nft::run_script(ns, script).await?;
-            self.state = State::Installed(self.tables.list(ns).await);
+            self.state = ManagedTableState::Installed(self.tables.list(ns).await);
         } else {
             self.tables.remove(ns).await?;
-            self.state = State::Absent;
+            self.state = ManagedTableState::Absent;
         }
 
         Ok(true)
     }
 
-    /// Returns whether another program may have changed installed tables. The next [`Self::set`] then writes them again.
+    /// Returns whether another program may have changed installed tables. The next [`Self::set`]
+    /// then writes them again.
     pub async fn was_changed(&mut self, ns: &Netns) -> bool {
-        let State::Installed(listed) = &self.state else {
+        let ManagedTableState::Installed(listed) = &self.state else {
             return false;
         };
         if listed.is_some() && self.tables.list(ns).await == *listed {
@@ -131,7 +136,8 @@ impl ManagedTable {
         true
     }
 
-    /// Runs the latest script again if the tables [have changed](Self::was_changed), and then returns the result.
+    /// Runs the latest script again if the tables [have changed](Self::was_changed), and then
+    /// returns the result.
     pub async fn repair(&mut self, ns: &Netns) -> Option<Result<(), NetError>> {
         if !self.was_changed(ns).await {
             return None;
@@ -141,21 +147,21 @@ impl ManagedTable {
 
     /// Makes the next [`Self::set`] write the tables in any case.
     pub fn invalidate(&mut self) {
-        self.state = State::Unknown;
+        self.state = ManagedTableState::Unknown;
     }
 
     /// Returns whether the latest script has run, and no change has been found since.
     #[must_use]
     pub fn is_installed(&self) -> bool {
-        matches!(self.state, State::Installed(_))
+        matches!(self.state, ManagedTableState::Installed(_))
     }
 
     /// Returns the rules as the kernel listed them after their installation.
     #[must_use]
     pub fn listed(&self) -> Option<&str> {
         match &self.state {
-            State::Installed(listed) => listed.as_deref(),
-            State::Unknown | State::Absent => None,
+            ManagedTableState::Installed(listed) => listed.as_deref(),
+            ManagedTableState::Unknown | ManagedTableState::Absent => None,
         }
     }
 }
@@ -166,7 +172,7 @@ mod tests {
     use super::*;
     use crate::testing::new_host;
 
-    const TABLES: Tables = Tables::new(&[("inet", "t")]);
+    const TABLES: NftTables = NftTables::new(&[("inet", "t")]);
 
     #[tokio::test]
     #[ignore = "needs root"]

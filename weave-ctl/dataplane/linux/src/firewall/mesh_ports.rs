@@ -1,13 +1,16 @@
-//! Firewall rules that restrict access to the mesh ports to other hosts and to root on this host (docs/reference/isolation.md).
+//! Firewall rules that restrict access to the mesh ports to other hosts and to root on this host
+//! (docs/reference/isolation.md).
 //!
-//! VXLAN and sleeve identify a peer by its source address. Local users, and through NAT also containers and networks
-//! behind this host, send with the address of this host and could impersonate the peer. The nftables table `inet weave`
-//! therefore drops their packets to the mesh ports of this and of other hosts. The table remains while no daemon runs,
-//! because the kernel continues to forward packets.
+//! VXLAN and sleeve identify a peer by its source address. Local users, and through NAT also
+//! containers and networks behind this host, send with the address of this host and could
+//! impersonate the peer. The nftables table `inet weave` therefore drops their packets to the mesh
+//! ports of this and of other hosts. The table remains while no daemon runs, because the kernel
+//! continues to forward packets.
 //!
-//! The table also drops packets from other hosts to 127.0.0.0/8. The kernel accepts them if `route_localnet` is set, as
-//! kube-proxy does, and would expose services that listen only on the loopback interface. And it drops packets that
-//! enter the host at a port of the weave bridge, which the rules of [`crate::gateway`] do not see.
+//! The table also drops packets from other hosts to 127.0.0.0/8. The kernel accepts them if
+//! `route_localnet` is set, as kube-proxy does, and would expose services that listen only on the
+//! loopback interface. And it drops packets that enter the host at a port of the weave bridge,
+//! which the rules of [`crate::gateway`] do not see.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,8 +19,8 @@ use weave_common::VXLAN_PRIORITY;
 use weave_types::socket_address::zone;
 use weave_types::trusted::TrustedSubnets;
 
-use super::clear_vxlan::{self, Encrypted};
-use super::managed::Tables;
+use super::clear_vxlan::{self, EncryptedVxlan};
+use super::managed::NftTables;
 use super::{nft, refused};
 use crate::bridge::{VETH_PREFIX, VXLAN_PREFIX};
 use crate::link::Link;
@@ -28,36 +31,38 @@ use crate::{NetError, Netlink, Netns, bandwidth, plugin_pair, underlay, xfrm};
 pub(super) const TABLE: &str = "weave";
 /// Address family of the table: IPv4 and IPv6.
 const FAMILY: &str = "inet";
-/// Addresses reserved for documentation (RFC 5737, RFC 3849), used to look up the default routes. No packets are sent
-/// to these addresses.
+/// Addresses reserved for documentation (RFC 5737, RFC 3849), used to look up the default routes.
+/// No packets are sent to these addresses.
 const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
 /// The table.
-pub const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]).compared_by(refused::without_sets);
+pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]).compared_by(refused::without_sets);
 
 /// Parameters of the rules.
 #[derive(Clone, Debug)]
-pub struct Ports {
+pub struct MeshPorts {
     /// TCP and UDP port of the mesh; VXLAN uses the next port.
     pub mesh: u16,
     /// Name of the weave bridge.
     pub bridge: String,
-    /// Peers that the operator has given. The interfaces that lead to them are external, except bridges of containers.
+    /// Peers that the operator has given. The interfaces that lead to them are external, except
+    /// bridges of containers.
     pub given: Vec<SocketAddr>,
-    /// Addresses of peers in containers, virtual machines or networks behind this host, which may use the ports.
+    /// Addresses of peers in containers, virtual machines or networks behind this host, which may
+    /// use the ports.
     pub behind: TrustedSubnets,
     /// VXLAN traffic that must be encrypted; `None` without a password.
-    pub encrypted: Option<Encrypted>,
-    /// Whether tenants can have addresses translated, as with the Services of Kubernetes. No translation may then lead to the
-    /// ports, or away from them.
+    pub encrypted: Option<EncryptedVxlan>,
+    /// Whether tenants can have addresses translated, as with the Services of Kubernetes. No
+    /// translation may then lead to the ports, or away from them.
     pub has_tenants: bool,
 }
 
 /// Returns the `nft` script that creates the table.
-pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
+pub async fn script(nl: &Netlink, links: &[Link], ports: &MeshPorts) -> String {
     let mut external = find_external(nl, links, &ports.bridge).await;
     let candidates: Vec<&Link> = links
         .iter()
@@ -69,9 +74,9 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
     // Most hosts have no such interface, and need no look-ups.
     if !candidates.is_empty() {
         for peer in &ports.given {
-            let flow = underlay::Flow {
+            let flow = underlay::UnderlayFlow {
                 zone: zone(*peer),
-                ..underlay::Flow::to(peer.ip())
+                ..underlay::UnderlayFlow::to(peer.ip())
             };
             if let Ok(path) = underlay::path_of(nl, flow).await
                 && candidates.iter().any(|link| link.index == path.oif)
@@ -84,7 +89,8 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
     script_text(ports, &external)
 }
 
-/// Returns whether the route to a given peer makes an interface external. An empty bridge may get containers later.
+/// Returns whether the route to a given peer makes an interface external. An empty bridge may get
+/// containers later.
 fn may_lead_to_peers(link: &Link, links: &[Link], bridge: &str) -> bool {
     match link.kind.as_deref() {
         Some("bridge") => {
@@ -111,7 +117,7 @@ pub async fn external_devices(nl: &Netlink, links: &[Link], bridge: &str) -> BTr
     find_external(nl, links, bridge).await.devices
 }
 
-async fn find_external(nl: &Netlink, links: &[Link], bridge: &str) -> External {
+async fn find_external(nl: &Netlink, links: &[Link], bridge: &str) -> ExternalInterfaces {
     let mut default_devices = Vec::new();
     for address in EXTERNAL_ADDRESSES {
         let path = underlay::path_to(nl, address).await;
@@ -120,8 +126,8 @@ async fn find_external(nl: &Netlink, links: &[Link], bridge: &str) -> External {
     external(links, bridge, &default_devices)
 }
 
-/// Returns the table in the format of `nft list`, with packet counters and without the refused senders; `None` if the table or `nft` is
-/// missing.
+/// Returns the table in the format of `nft list`, with packet counters and without the refused
+/// senders; `None` if the table or `nft` is missing.
 pub async fn list(ns: &Netns) -> Option<String> {
     let shown = nft::list(ns, FAMILY, TABLE, None).await?;
     Some(refused::without_sets(&shown))
@@ -146,21 +152,22 @@ pub async fn clear(ns: &Netns) -> Result<(), NetError> {
 
 /// Names of the interfaces through which packets of other hosts arrive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct External {
+struct ExternalInterfaces {
     /// Network cards, tunnels and other devices.
     devices: BTreeSet<String>,
-    /// VRF devices. Packets that arrive through a device of a VRF, and packets that this host sends, have the VRF
-    /// device as their incoming interface.
+    /// VRF devices. Packets that arrive through a device of a VRF, and packets that this host
+    /// sends, have the VRF device as their incoming interface.
     vrfs: BTreeSet<String>,
 }
 
 /// Returns all interfaces except those that lead to containers and virtual machines.
 ///
-/// Container runtimes use arbitrary names for bridges and veth pairs. A bridge is external if one of its ports is a
-/// network card. If the host is itself a container, its network card is a veth device, which is recognized by its name
-/// or by the default route. All other types (tunnels, VLANs, …) are external.
-fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
-    let mut external = External::default();
+/// Container runtimes use arbitrary names for bridges and veth pairs. A bridge is external if one
+/// of its ports is a network card. If the host is itself a container, its network card is a veth
+/// device, which is recognized by its name or by the default route. All other types (tunnels,
+/// VLANs, …) are external.
+fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> ExternalInterfaces {
+    let mut external = ExternalInterfaces::default();
     for link in links {
         let is_ours =
             link.name == bridge || link.name.starts_with("vxlan-") || bandwidth::is_ifb(link);
@@ -175,7 +182,8 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
                 .iter()
                 .any(|port| port.master == Some(link.index) && is_network_card(port)),
             Some("veth" | "netkit") => is_network_card(link),
-            // TAP devices belong to virtual machines; TUN devices, which have no Ethernet address, to VPNs.
+            // TAP devices belong to virtual machines; TUN devices, which have no Ethernet address,
+            // to VPNs.
             Some("tun") => link.mac.is_none() || is_network_card(link),
             _ => true,
         };
@@ -188,11 +196,13 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
     external
 }
 
-/// Returns whether a device is hardware, is built on hardware, or has a name like hardware: `eth0`, `enp3s0`.
+/// Returns whether a device is hardware, is built on hardware, or has a name like hardware: `eth0`,
+/// `enp3s0`.
 fn is_network_card(link: &Link) -> bool {
     match link.kind.as_deref() {
         None | Some("bond" | "team" | "vlan") => true,
-        // `eni` is not matched: Amazon's CNI plugin gives this prefix to the interfaces of containers.
+        // `eni` is not matched: Amazon's CNI plugin gives this prefix to the interfaces of
+        // containers.
         Some("veth" | "netkit" | "tun") => {
             is_named(link, "eth", b"0123456789") || is_named(link, "en", b"opPsx")
         }
@@ -208,8 +218,8 @@ fn is_named(link: &Link, prefix: &str, next: &[u8]) -> bool {
         .is_some_and(|byte| next.contains(&byte))
 }
 
-/// Returns the rules that close the ports of the weave bridge. A bridge hands frames for the group addresses of IEEE 802.1D to
-/// the host as if their port were an interface of its own.
+/// Returns the rules that close the ports of the weave bridge. A bridge hands frames for the group
+/// addresses of IEEE 802.1D to the host as if their port were an interface of its own.
 fn bridge_port_rules() -> String {
     let plugin = plugin_pair::HOST_END;
     // VXLAN devices of other programs may have such a name, so only these frames are dropped there.
@@ -230,7 +240,7 @@ fn interface_set<'a>(names: impl Iterator<Item = &'a String>) -> String {
 }
 
 /// Returns a rule for each subnet of peers behind this host. `address` is `saddr` or `daddr`.
-fn behind_rules(ports: &Ports, prefix: &str, address: &str, verdict: &str) -> String {
+fn behind_rules(ports: &MeshPorts, prefix: &str, address: &str, verdict: &str) -> String {
     ports
         .behind
         .texts()
@@ -242,8 +252,9 @@ fn behind_rules(ports: &Ports, prefix: &str, address: &str, verdict: &str) -> St
 }
 
 /// Returns the elements of the set of VXLAN ports.
-fn vxlan_ports(ports: &Ports) -> String {
-    // The kernel encrypts whatever goes to the VXLAN port of a neighbour, which may differ from that of this host.
+fn vxlan_ports(ports: &MeshPorts) -> String {
+    // The kernel encrypts whatever goes to the VXLAN port of a neighbour, which may differ from
+    // that of this host.
     let all: BTreeSet<String> = ports
         .encrypted
         .iter()
@@ -258,14 +269,16 @@ fn vxlan_ports(ports: &Ports) -> String {
 
 /// Returns a chain that judges packets to the mesh ports.
 fn chain(name: &str, rules: &str) -> String {
-    /// Accepts TCP replies to clients on other hosts whose local port equals the mesh port, because replies open no
-    /// connection. A fragment too short to contain the flags does not match.
+    /// Accepts TCP replies to clients on other hosts whose local port equals the mesh port, because
+    /// replies open no connection. A fragment too short to contain the flags does not match.
     const ACCEPT_REPLIES: &str = "tcp flags & (ack | rst) != 0x0 return";
 
     format!("chain {name} {{\n{ACCEPT_REPLIES}\n{rules}}}\n")
 }
 
-/// Returns a chain that keeps other rules from translating packets to the mesh ports. A connection is translated only once, and this translation changes nothing. Those of kube-proxy come at priority -110 or later.
+/// Returns a chain that keeps other rules from translating packets to the mesh ports. A connection
+/// is translated only once, and this translation changes nothing. Those of kube-proxy come at
+/// priority -110 or later.
 fn pin_chain(name: &str, condition: &str, mesh: u16, vxlan: &str) -> String {
     let rules = [("ipv4", "ip"), ("ipv6", "ip6")].map(|(family, ip)| {
         let verdict = format!("meta nfproto {family} {condition}dnat {ip} to {ip} daddr");
@@ -278,13 +291,13 @@ fn pin_chain(name: &str, condition: &str, mesh: u16, vxlan: &str) -> String {
     )
 }
 
-fn script_text(ports: &Ports, external: &External) -> String {
+fn script_text(ports: &MeshPorts, external: &ExternalInterfaces) -> String {
     let devices = interface_set(external.devices.iter());
     let with_vrfs = interface_set(external.devices.iter().chain(&external.vrfs));
     let from_behind = behind_rules(ports, "", "saddr", "return");
     let to_behind = behind_rules(ports, "", "daddr", "counter drop");
-    // After NAT only connection tracking has the original address. The rule is omitted if not needed, because
-    // connection tracking costs performance.
+    // After NAT only connection tracking has the original address. The rule is omitted if not
+    // needed, because connection tracking costs performance.
     let from_behind_before_nat = behind_rules(ports, "ct original ", "saddr", "return");
 
     let mesh = ports.mesh;
@@ -300,8 +313,9 @@ fn script_text(ports: &Ports, external: &External) -> String {
         None => String::new(),
     };
 
-    // Each segment of ESP passes the hooks, so there is one chain for each, which the overlay's packets leave early.
-    // VXLAN packets of the kernel belong to the sender of the inner packet, and are recognised by their priority.
+    // Each segment of ESP passes the hooks, so there is one chain for each, which the overlay's
+    // packets leave early. VXLAN packets of the kernel belong to the sender of the inner packet,
+    // and are recognised by their priority.
     let accept_own = format!("meta priority {:x}:0 accept\n", VXLAN_PRIORITY >> 16);
     let cards = interface_set(external.devices.iter().filter(|name| *name != DATAPATH));
     let mut arriving = String::new();
@@ -342,14 +356,15 @@ fn script_text(ports: &Ports, external: &External) -> String {
             ),
         ),
         chain("from_host", "meta skuid != 0 counter drop\n"),
-        // Networks behind this host may use the ports with their own addresses, but not with an address of this host.
+        // Networks behind this host may use the ports with their own addresses, but not with an
+        // address of this host.
         chain(
             "after_nat",
             &format!(
                 "meta skuid 0 return\n{from_behind_before_nat}iifname {{ {devices} }} fib saddr type local counter drop\n"
             ),
         ),
-        ports.encrypted.iter().map(Encrypted::chains).collect(),
+        ports.encrypted.iter().map(EncryptedVxlan::chains).collect(),
         hook("input", -10, &arriving, "to_host", &if_encrypted(clear_vxlan::INCOMING)),
         hook("forward", -10, "", "through_host", ""),
         // Runs after all chains that can change the route.
@@ -380,14 +395,14 @@ mod tests {
         }
     }
 
-    fn ports(behind: &str) -> Ports {
-        Ports {
+    fn ports(behind: &str) -> MeshPorts {
+        MeshPorts {
             mesh: 6783,
             bridge: "weave".to_owned(),
             given: Vec::new(),
             has_tenants: true,
             behind: behind.parse().unwrap(),
-            encrypted: Encrypted::outside("192.0.2.0/24,2001:db8::/32".parse().unwrap()),
+            encrypted: EncryptedVxlan::outside("192.0.2.0/24,2001:db8::/32".parse().unwrap()),
         }
     }
 

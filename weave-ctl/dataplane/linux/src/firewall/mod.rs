@@ -1,10 +1,12 @@
-//! Firewall integration: rules of weave, and adaptation to other firewalls that would drop weave traffic.
+//! Firewall integration: rules of weave, and adaptation to other firewalls that would drop weave
+//! traffic.
 //!
-//! A packet that one firewall table drops cannot be accepted by another. Firewalls with a default policy of "drop", as
-//! set up by Docker and ufw, must therefore accept weave traffic themselves:
+//! A packet that one firewall table drops cannot be accepted by another. Firewalls with a default
+//! policy of "drop", as set up by Docker and ufw, must therefore accept weave traffic themselves:
 //! - iptables, with either back end: weave adds its own chains and jumps to them ([`iptables`]);
 //! - firewalld: weave adds its bridge to a zone that accepts all traffic ([`firewalld`]);
-//! - other nftables tables: weave does not change them, but reports the missing rule ([`blocking_chains`]).
+//! - other nftables tables: weave does not change them, but reports the missing rule
+//!   ([`blocking_chains`]).
 
 pub mod blocking_chains;
 pub mod clear_vxlan;
@@ -22,14 +24,14 @@ pub mod weave_npc;
 
 use std::collections::BTreeSet;
 
-use super::gateway::{Subnet, Use};
+use super::gateway::{GatewaySubnet, Use};
 use super::link::{Link, container_bridges};
 use super::service::rules::Frontend;
 use super::{NetError, Netns, gwbridge, secondary};
 
 /// Traffic that the host's firewall must accept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Traffic {
+pub struct AcceptedTraffic {
     /// Name of the weave bridge. Traffic between its ports is always accepted.
     pub bridge: String,
     /// Port of WeaveDNS; `None` if disabled.
@@ -37,27 +39,28 @@ pub struct Traffic {
     /// Bridges from which containers send queries to WeaveDNS.
     pub dns_bridges: BTreeSet<String>,
     /// Subnets in which the bridge has an address.
-    pub subnets: Vec<Subnet>,
+    pub subnets: Vec<GatewaySubnet>,
     /// Addresses of services, whose translated connections are accepted.
     pub services: BTreeSet<Frontend>,
 }
 
-impl Traffic {
+impl AcceptedTraffic {
     /// Returns the subnets for which the host is a router, and not only the place of services.
-    fn routed(&self) -> impl Iterator<Item = &Subnet> {
+    fn routed(&self) -> impl Iterator<Item = &GatewaySubnet> {
         self.subnets
             .iter()
             .filter(|subnet| subnet.access != Use::Service)
     }
 
-    /// Returns each bridge from which containers send queries to WeaveDNS, after the port of WeaveDNS.
+    /// Returns each bridge from which containers send queries to WeaveDNS, after the port of
+    /// WeaveDNS.
     fn dns_sources(&self) -> impl Iterator<Item = (u16, &str)> {
         let bridges = self.dns_bridges.iter();
         bridges.filter_map(|bridge| Some((self.dns?, bridge.as_str())))
     }
 
-    /// Allows DNS queries from the bridges on which WeaveDNS has clients: weave's own, Docker's default bridge, and those with
-    /// an attached container.
+    /// Allows DNS queries from the bridges on which WeaveDNS has clients: weave's own, Docker's
+    /// default bridge, and those with an attached container.
     pub fn set_dns_bridges(&mut self, links: &[Link], docker: &str) {
         let with_attached = secondary::devices(links, docker);
 
@@ -76,8 +79,9 @@ impl Traffic {
     }
 }
 
-/// Removes the tables of [`mesh_ports`], [`dns_redirect`], [`policy_table`] and [`crate::named_bridge::rules`], the chains of [`iptables`] and the zone of [`firewalld`]. The rules of other
-/// modules, such as [`super::gateway`] and [`super::service`], stay.
+/// Removes the tables of [`mesh_ports`], [`dns_redirect`], [`policy_table`] and
+/// [`crate::named_bridge::rules`], the chains of [`iptables`] and the zone of [`firewalld`]. The
+/// rules of other modules, such as [`super::gateway`] and [`super::service`], stay.
 ///
 /// # Errors
 /// The first error. All other rules are removed nevertheless.

@@ -1,4 +1,5 @@
-//! Runs the command line programs `nft`, `iptables` and `firewall-cmd`. Each script is one transaction.
+//! Runs the command line programs `nft`, `iptables` and `firewall-cmd`. Each script is one
+//! transaction.
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
@@ -14,10 +15,11 @@ use tokio::process::{Child, Command};
 
 use crate::{NetError, Netns, nfnetlink, time_limit};
 
-/// Time limit of one run of a program. Listing the rules of thousands of Kubernetes Services takes several seconds.
+/// Time limit of one run of a program. Listing the rules of thousands of Kubernetes Services takes
+/// several seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
-/// Time limit for a while after a program has reached [`TIME_LIMIT`]. The programs share the kernel's locks and so hang
-/// together, and a start of the daemon runs a dozen of them.
+/// Time limit for a while after a program has reached [`TIME_LIMIT`]. The programs share the
+/// kernel's locks and so hang together, and a start of the daemon runs a dozen of them.
 const SHORT_LIMIT: Duration = Duration::from_secs(3);
 const SHORT_LIMIT_LASTS: Duration = Duration::from_secs(60);
 
@@ -66,7 +68,8 @@ pub(crate) async fn run_program(
     })
 }
 
-/// Returns a table, or one of its chains, in the format of `nft list`; `None` if it or `nft` is missing.
+/// Returns a table, or one of its chains, in the format of `nft list`; `None` if it or `nft` is
+/// missing.
 pub(crate) async fn list(
     ns: &Netns,
     family: &'static str,
@@ -84,8 +87,8 @@ pub(crate) async fn list(
     run_program(ns, "nft", args, String::new()).await.ok()
 }
 
-/// Returns true if the namespace certainly has no such table. Most hosts have none of the optional ones, and the kernel answers
-/// much faster than a program starts.
+/// Returns true if the namespace certainly has no such table. Most hosts have none of the optional
+/// ones, and the kernel answers much faster than a program starts.
 pub(crate) async fn lacks_table(ns: &Netns, family: &'static str, table: &'static str) -> bool {
     matches!(
         ns.run(move || is_missing(family, table)).await,
@@ -138,7 +141,8 @@ pub(crate) async fn remove_table(
     }
 }
 
-/// Returns a script that deletes a table, whether or not it exists. `family`: `ip`, `ip6`, `inet` or `bridge`.
+/// Returns a script that deletes a table, whether or not it exists. `family`: `ip`, `ip6`, `inet`
+/// or `bridge`.
 pub(crate) fn delete_table(family: &str, table: &str) -> String {
     format!("add table {family} {table}\ndelete table {family} {table}\n")
 }
@@ -155,7 +159,8 @@ fn hung_at() -> MutexGuard<'static, Option<Instant>> {
     HUNG_AT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Writes the input of a program and returns its output. At the time limit, the program is killed with its children.
+/// Writes the input of a program and returns its output. At the time limit, the program is killed
+/// with its children.
 async fn output(program: &str, mut child: Child, input: &str) -> io::Result<String> {
     let group = child.id().map(|id| Pid::from_raw(id.cast_signed()));
     let stdin = child.stdin.take();

@@ -1,7 +1,7 @@
-//! The nftables table `inet weave-policy`, which judges the connections that this host routes or translates
-//! (control.md 6.7).
+//! The nftables table `inet weave-policy`, which judges the connections that this host routes or
+//! translates (control.md 6.7).
 
-use super::managed::Tables;
+use super::managed::NftTables;
 use super::nft;
 use crate::nfnetlink::{self, kernel, nfta};
 use crate::{NetError, Netns};
@@ -9,7 +9,7 @@ use crate::{NetError, Netns};
 const FAMILY: &str = "inet";
 const TABLE: &str = "weave-policy";
 /// The table.
-pub const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]);
+pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
 
 /// Returns the script that replaces the table by one with these chains.
 #[must_use]
@@ -18,7 +18,8 @@ pub fn script(chains: &str) -> String {
     format!("{deletion}table {FAMILY} {TABLE} {{\n{chains}}}\n")
 }
 
-/// Removes the rules of one chain, if that exists. This needs no `nft`, for which Docker must not wait.
+/// Removes the rules of one chain, if that exists. This needs no `nft`, for which Docker must not
+/// wait.
 ///
 /// # Errors
 /// If the kernel refuses.

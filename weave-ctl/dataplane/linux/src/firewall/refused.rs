@@ -1,5 +1,6 @@
-//! Senders whose packets to this host's mesh ports were dropped by the rules of [`super::mesh_ports`]. The kernel
-//! collects them in two sets, so that `status` and `doctor` can name a peer that was taken for a container.
+//! Senders whose packets to this host's mesh ports were dropped by the rules of
+//! [`super::mesh_ports`]. The kernel collects them in two sets, so that `status` and `doctor` can
+//! name a peer that was taken for a container.
 
 use std::io;
 use std::net::IpAddr;
@@ -18,7 +19,8 @@ const SETS: [(&str, &str, &str); 2] = [
     ("refused6", "ip6", "ipv6_addr"),
 ];
 
-/// Returns the declarations of the sets. A sender stays for longer than a peer pauses between two attempts.
+/// Returns the declarations of the sets. A sender stays for longer than a peer pauses between two
+/// attempts.
 pub(super) fn sets() -> String {
     SETS.map(|(name, _, kind)| {
         format!(
@@ -28,7 +30,8 @@ pub(super) fn sets() -> String {
     .concat()
 }
 
-/// Returns the rules that record a packet's sender, unless that is a container on the weave `bridge`.
+/// Returns the rules that record a packet's sender, unless that is a container on the weave
+/// `bridge`.
 pub(super) fn rules(bridge: &str) -> String {
     SETS.map(|(name, ip, _)| {
         format!("iifname != \"{bridge}\" update @{name} {{ iifname . {ip} saddr }}\n")
@@ -36,7 +39,8 @@ pub(super) fn rules(bridge: &str) -> String {
     .concat()
 }
 
-/// Removes the sets from a listing of the table, in which their elements are no change of the rules.
+/// Removes the sets from a listing of the table, in which their elements are no change of the
+/// rules.
 pub(super) fn without_sets(listing: &str) -> String {
     let blocks = listing.split_inclusive("\n\t}\n");
     // The first block begins with the table's own flags, which must stay.
@@ -45,7 +49,8 @@ pub(super) fn without_sets(listing: &str) -> String {
         .collect()
 }
 
-/// Returns the address and the incoming interface of each recent sender; none if the sets cannot be read.
+/// Returns the address and the incoming interface of each recent sender; none if the sets cannot be
+/// read.
 pub async fn senders(ns: &Netns) -> Vec<(IpAddr, String)> {
     let found = ns.run(|| {
         SETS.map(|(name, ..)| read(name).unwrap_or_default())

@@ -1,4 +1,5 @@
-//! Notification about changes of nftables rules, including those of iptables with the nftables back end.
+//! Notification about changes of nftables rules, including those of iptables with the nftables back
+//! end.
 
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -6,7 +7,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::nfnetlink::{kernel, nfta};
-use crate::raw_netlink::Message;
+use crate::raw_netlink::KernelMessage;
 use crate::{NetError, Netns, raw_netlink};
 
 /// Netlink multicast group `NFNLGRP_NFTABLES`.
@@ -15,10 +16,11 @@ const NFTABLES: u32 = 7;
 /// Maximum size of a datagram with notifications (`NLMSG_GOODSIZE`), in bytes.
 const MAX_DATAGRAM: usize = 8192;
 
-/// Subscription that reports only the first change that concerns weave, so that thousands of changes cause one check.
-pub struct Subscription(AsyncFd<Socket>);
+/// Subscription that reports only the first change that concerns weave, so that thousands of
+/// changes cause one check.
+pub struct FirewallSubscription(AsyncFd<Socket>);
 
-impl Subscription {
+impl FirewallSubscription {
     /// Subscribes to changes. Each change after the return is noticed.
     ///
     /// # Errors
@@ -29,8 +31,8 @@ impl Subscription {
             .await?
             .map_err(cannot_watch)?;
 
-        // SAFETY: the socket owns its descriptor and is neither replaced nor closed before it is dropped together
-        // with the registration.
+        // SAFETY: the socket owns its descriptor and is neither replaced nor closed before it is
+        // dropped together with the registration.
         let socket = unsafe { AsyncFd::register(socket) }.map_err(|e| cannot_watch(e.into()))?;
         Ok(Self(socket))
     }
@@ -56,8 +58,9 @@ fn cannot_watch(error: std::io::Error) -> NetError {
     NetError::kernel("watch the packet filter", error)
 }
 
-/// Returns false for a change that can neither damage weave's rules nor call for new ones. Docker makes several for each container.
-fn concerns_weave(change: &Message<'_>) -> bool {
+/// Returns false for a change that can neither damage weave's rules nor call for new ones. Docker
+/// makes several for each container.
+fn concerns_weave(change: &KernelMessage<'_>) -> bool {
     // The attributes follow `struct nfgenmsg`.
     let attributes = change.body.get(4..).unwrap_or_default();
     let name = |kind| raw_netlink::find(attributes, kind)?.strip_suffix(&[0]);

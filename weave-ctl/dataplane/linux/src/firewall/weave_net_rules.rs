@@ -1,8 +1,9 @@
-//! Removal of the iptables rules and ipsets that Weave Net and its policy controller leave behind (control.md 5.6). Nobody
-//! updates them any more, so they would block new pods, hide the addresses of clients, and outlast `hide` and `reset`.
+//! Removal of the iptables rules and ipsets that Weave Net and its policy controller leave behind
+//! (control.md 5.6). Nobody updates them any more, so they would block new pods, hide the addresses
+//! of clients, and outlast `hide` and `reset`.
 //!
-//! On a Kubernetes node the rules of the policy controller stay in force until weave enforces the policies: see
-//! [`super::weave_npc`].
+//! On a Kubernetes node the rules of the policy controller stay in force until weave enforces the
+//! policies: see [`super::weave_npc`].
 
 use weave_types::address::IpNetwork;
 
@@ -32,7 +33,7 @@ const FIXED_RULES: [&str; 5] = [
 
 /// Options of Weave Net that appear in its rules. They tell those from an administrator's.
 #[derive(Clone, Copy, Debug)]
-pub struct Installation<'a> {
+pub struct WeaveNetInstallation<'a> {
     pub docker_bridge: &'a str,
     /// TCP port for peers.
     pub port: u16,
@@ -40,20 +41,23 @@ pub struct Installation<'a> {
     pub is_kubernetes: bool,
 }
 
-/// Lists all tables. A missing program, or a kernel without the back end, means that there are none.
+/// Lists all tables. A missing program, or a kernel without the back end, means that there are
+/// none.
 pub(super) async fn list(ns: &Netns, program: &'static str) -> String {
     run_program(ns, program, &[], String::new())
         .await
         .unwrap_or_default()
 }
 
-/// Returns whether a line of `iptables -S` is one of the rules that Weave Net adds in the same way on every host.
+/// Returns whether a line of `iptables -S` is one of the rules that Weave Net adds in the same way
+/// on every host.
 pub(super) fn is_fixed_rule(line: &str) -> bool {
     let rule = line.trim_start_matches("-A ");
     FIXED_RULES.contains(&rule) || DENY_RULES.contains(&rule)
 }
 
-/// Returns whether the rules show that Weave Net has exposed an address with `--without-masquerade`.
+/// Returns whether the rules show that Weave Net has exposed an address with
+/// `--without-masquerade`.
 pub async fn lacks_masquerade(ns: &Netns, address: IpNetwork) -> bool {
     let mut saved = String::new();
     for (save, _) in PROGRAMS {
@@ -65,7 +69,8 @@ pub async fn lacks_masquerade(ns: &Netns, address: IpNetwork) -> bool {
         && !saved.contains(&format!("-A WEAVE -s {subnet} ! -d {subnet} -j MASQUERADE"))
 }
 
-/// Returns whether the firewall keeps other machines from Weave Net's exposed subnets in a way that weave's rules would undo.
+/// Returns whether the firewall keeps other machines from Weave Net's exposed subnets in a way that
+/// weave's rules would undo.
 pub async fn restricts_exposure(ns: &Netns) -> bool {
     let mut saved = Vec::new();
     for (save, _) in PROGRAMS {
@@ -79,7 +84,8 @@ fn has_expose_chain(saved: &str) -> bool {
     saved.contains(":WEAVE-EXPOSE ")
 }
 
-/// Finds rules in the chain that weave replaces, or in a back end that Weave Net has left closed, and that weave would open.
+/// Finds rules in the chain that weave replaces, or in a back end that Weave Net has left closed,
+/// and that weave would open.
 fn has_restriction(saved: &str) -> bool {
     let mut lines = saved.lines();
     if has_expose_chain(saved) {
@@ -104,7 +110,7 @@ fn is_weave_net_chain(chain: &str) -> bool {
         || chain.starts_with("WEAVE-IPSEC")
 }
 
-impl Installation<'_> {
+impl WeaveNetInstallation<'_> {
     /// Removes the rules, each table in one transaction, and then the sets.
     ///
     /// # Errors
@@ -138,7 +144,8 @@ impl Installation<'_> {
         Ok(())
     }
 
-    /// Returns input for `iptables-restore` from one table in the output of `iptables-save`; `None` if the table is clean.
+    /// Returns input for `iptables-restore` from one table in the output of `iptables-save`; `None`
+    /// if the table is clean.
     fn script(self, saved: &str) -> Option<String> {
         let table = saved.lines().find_map(|line| line.strip_prefix('*'))?;
         let chains: Vec<_> = saved

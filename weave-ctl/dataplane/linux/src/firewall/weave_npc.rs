@@ -1,8 +1,9 @@
 //! The iptables rules and ipsets of `weave-npc`, Weave Net's policy controller (control.md 5.6).
 //!
-//! A Kubernetes node must never be without its network policies. So whichever of weave and Weave Net leaves the node keeps
-//! its rules in the kernel until the other enforces the policies. [`admit_overlay`] makes the controller's rules work with
-//! weave's devices in the meantime, and [`NpcRules`] tells when a new controller has caught up.
+//! A Kubernetes node must never be without its network policies. So whichever of weave and Weave
+//! Net leaves the node keeps its rules in the kernel until the other enforces the policies.
+//! [`admit_overlay`] makes the controller's rules work with weave's devices in the meantime, and
+//! [`NpcRules`] tells when a new controller has caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -67,9 +68,10 @@ impl NpcRules {
 
     /// Returns whether the rules isolate a pod in one direction.
     ///
-    /// The controller learns of pods and of policies in any order. If it meets a pod first, it puts the pod into a set
-    /// that is open to all, until it meets the policy. So a pod that is missing from that set counts as isolated only if
-    /// it is in another set, which shows that the controller has met it.
+    /// The controller learns of pods and of policies in any order. If it meets a pod first, it puts
+    /// the pod into a set that is open to all, until it meets the policy. So a pod that is missing
+    /// from that set counts as isolated only if it is in another set, which shows that the
+    /// controller has met it.
     #[must_use]
     pub fn isolate(&self, namespace: &str, pod: IpAddr, direction: Direction) -> bool {
         let Some(open_set) = self.set_of_open_pods(namespace, direction) else {
@@ -111,10 +113,11 @@ impl NpcRules {
     }
 }
 
-/// Lets the controller's rules treat weave's overlay devices like that of Weave Net. Does nothing if there are no such rules.
+/// Lets the controller's rules treat weave's overlay devices like that of Weave Net. Does nothing
+/// if there are no such rules.
 ///
-/// The controller recognises the traffic of other nodes by the bridge port. Without these copies of its rules, it would
-/// drop all new connections between nodes.
+/// The controller recognises the traffic of other nodes by the bridge port. Without these copies of
+/// its rules, it would drop all new connections between nodes.
 ///
 /// # Errors
 /// If the kernel refuses.

@@ -1,11 +1,13 @@
 //! Docker's bridge for a named network (control.md 4.12).
 //!
-//! Docker creates the bridge, its address, its firewall rules and each container's veth. weave moves the host end of each veth to the
-//! weave bridge ([`veth`]), so Docker's bridge is only the network's gateway on this host. BPF programs carry frames between the two
-//! bridges (`weave-ebpf/src/gateway.rs`).
+//! Docker creates the bridge, its address, its firewall rules and each container's veth. weave
+//! moves the host end of each veth to the weave bridge ([`veth`]), so Docker's bridge is only the
+//! network's gateway on this host. BPF programs carry frames between the two bridges
+//! (`weave-ebpf/src/gateway.rs`).
 //!
-//! A *link*, which is a veth too, has one end in each bridge. The end in the weave bridge gets the network's floods. The other end
-//! passes no frames, and only keeps Docker's bridge from losing its carrier.
+//! A *link*, which is a veth too, has one end in each bridge. The end in the weave bridge gets the
+//! network's floods. The other end passes no frames, and only keeps Docker's bridge from losing its
+//! carrier.
 
 pub mod routes;
 pub mod rules;
@@ -19,7 +21,8 @@ use crate::bridge::{self, PortFlags};
 use crate::link::{Link, check_name};
 use crate::{Mac, NetError, Netlink};
 
-/// Link group of the bridges that weave has taken over. Firewall rules match it, so they need no names.
+/// Link group of the bridges that weave has taken over. Firewall rules match it, so they need no
+/// names.
 pub const GROUP: u32 = 0x7768;
 /// Name prefix of a link's end in the weave bridge. The index of Docker's bridge follows.
 const WEAVE_END: &str = "vethwegw";
@@ -55,7 +58,8 @@ pub async fn find(
 pub async fn take_over(nl: &Netlink, bridge: &Link, mac: Mac) -> Result<(), NetError> {
     check_name(&bridge.name)?;
 
-    // The host may have a further address of the network on the weave bridge, which this one must neither answer for nor use.
+    // The host may have a further address of the network on the weave bridge, which this one must
+    // neither answer for nor use.
     let directory = format!("net/ipv4/conf/{}", bridge.name);
     let settings = vec![
         (format!("{directory}/arp_ignore"), "1"),
@@ -81,7 +85,8 @@ pub fn is_link(device: &Link) -> bool {
     device.is_pair() && device.name.starts_with(WEAVE_END)
 }
 
-/// Creates the link between a gateway and the weave bridge, or replaces a damaged one. Returns its end in the weave bridge.
+/// Creates the link between a gateway and the weave bridge, or replaces a damaged one. Returns its
+/// end in the weave bridge.
 ///
 /// `devices` are all devices of the host.
 ///

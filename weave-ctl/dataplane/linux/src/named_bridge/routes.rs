@@ -1,7 +1,9 @@
-//! Routes of a host that is on a named network twice: with the gateway, and with an address of its own on the weave bridge.
+//! Routes of a host that is on a named network twice: with the gateway, and with an address of its
+//! own on the weave bridge.
 //!
-//! Only the weave bridge leads to other hosts, but Docker's rules for its containers expect Docker's bridge. So the subnet is routed
-//! through the former, and each of those containers through the latter.
+//! Only the weave bridge leads to other hosts, but Docker's rules for its containers expect
+//! Docker's bridge. So the subnet is routed through the former, and each of those containers
+//! through the latter.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -36,7 +38,8 @@ impl HostRoute {
         }
     }
 
-    /// Returns the routes to the subnet of an address of the weave bridge. As two halves, they take precedence over Docker's.
+    /// Returns the routes to the subnet of an address of the weave bridge. As two halves, they take
+    /// precedence over Docker's.
     pub fn to_subnet(own: IpNetwork, weave_bridge: u32) -> impl Iterator<Item = Self> {
         [own.network(), own.broadcast()]
             .into_iter()
@@ -102,7 +105,8 @@ pub async fn replace(
     }
 
     if present.is_empty() && !wanted.is_empty() {
-        // Docker's containers reach the host's own address through the weave bridge, but the way back is another one.
+        // Docker's containers reach the host's own address through the weave bridge, but the way
+        // back is another one.
         let loose = (
             format!("net/ipv4/conf/{}/rp_filter", weave_bridge.name),
             "2",

@@ -1,18 +1,20 @@
-//! The veth that Docker makes for a container, and its move from Docker's bridge to the weave bridge.
+//! The veth that Docker makes for a container, and its move from Docker's bridge to the weave
+//! bridge.
 
 use std::net::Ipv4Addr;
 
 use rtnetlink::LinkUnspec;
 use weave_types::address::Cidr;
 
-use crate::identity::Identity;
+use crate::identity::PortIdentity;
 use crate::link::Link;
 use crate::{NetError, Netlink, Netns, bridge, ipv6, pair, plugin_pair};
 
 /// First character of the IDs of [`endpoint_id`]. Docker's own IDs are hexadecimal.
 const ID_PREFIX: &str = "n";
 
-/// Returns what stands for the ID of the endpoint with this address, which Docker doesn't tell an IPAM driver.
+/// Returns what stands for the ID of the endpoint with this address, which Docker doesn't tell an
+/// IPAM driver.
 ///
 /// [`plugin_pair::port`] makes the name of the port from it.
 #[must_use]
@@ -38,10 +40,11 @@ pub async fn waiting(nl: &Netlink, bridge: u32) -> Result<Vec<Link>, NetError> {
     Ok(ports)
 }
 
-/// Returns whether the host end of a veth reaches nothing yet, and may still become a port of the weave bridge.
+/// Returns whether the host end of a veth reaches nothing yet, and may still become a port of the
+/// weave bridge.
 ///
-/// A veth waits on a bridge that weave has taken over, and also while it is down and on no bridge: Docker 28 creates
-/// the other end inside the container, and only then adds this one to its bridge.
+/// A veth waits on a bridge that weave has taken over, and also while it is down and on no bridge:
+/// Docker 28 creates the other end inside the container, and only then adds this one to its bridge.
 ///
 /// # Errors
 /// If the kernel does not describe the bridge.
@@ -56,7 +59,8 @@ pub async fn is_waiting(nl: &Netlink, device: &Link) -> Result<bool, NetError> {
         .is_some_and(|bridge| bridge.is_gateway))
 }
 
-/// Returns the host end of a container's veth for the network of `address`, if that is still on Docker's bridge.
+/// Returns the host end of a container's veth for the network of `address`, if that is still on
+/// Docker's bridge.
 ///
 /// # Errors
 /// If the kernel does not list the devices or their addresses.
@@ -81,14 +85,16 @@ pub async fn waiting_for(
     Ok(None)
 }
 
-/// Sets a new veth down. Since release 28, Docker waits up to 200 ms for the port to forward before it starts the container.
+/// Sets a new veth down. Since release 28, Docker waits up to 200 ms for the port to forward before
+/// it starts the container.
 ///
 /// # Errors
 /// If the kernel refuses.
 pub async fn hold(nl: &Netlink, veth: &Link) -> Result<(), NetError> {
     nl.set_down(veth).await?;
 
-    // If Docker is quicker to move the other end, `plugin_pair::set_up` sets the limit inside the container.
+    // If Docker is quicker to move the other end, `plugin_pair::set_up` sets the limit inside the
+    // container.
     if let (Some(peer), None) = (veth.peer, veth.peer_nsid)
         && let Some(guest) = nl.link_by_index(peer).await?
     {
@@ -107,7 +113,7 @@ pub async fn adopt(
     veth: &Link,
     weave_bridge: &str,
     port: &str,
-    identity: &Identity,
+    identity: &PortIdentity,
 ) -> Result<(), NetError> {
     let weave_bridge = bridge::find(nl, weave_bridge).await?;
 

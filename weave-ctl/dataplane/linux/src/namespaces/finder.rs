@@ -1,5 +1,6 @@
-//! Opens the namespace behind a port. The kernel has no call for that, so the namespaces of processes are tried, the newest first.
-//! A starting container is thus found at once, however many others there are.
+//! Opens the namespace behind a port. The kernel has no call for that, so the namespaces of
+//! processes are tried, the newest first. A starting container is thus found at once, however many
+//! others there are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,14 +17,15 @@ use crate::{Netlink, Netns, raw_netlink};
 
 /// Files of the namespaces that searches have passed. None is kept open.
 #[derive(Default)]
-pub struct Finder {
+pub struct NamespaceFinder {
     by_nsid: BTreeMap<i32, PathBuf>,
     /// Whether a search has passed all namespaces.
     is_complete: bool,
 }
 
-impl Finder {
-    /// Opens the namespace to which the host of `nl` has assigned this ID (`Link::peer_nsid`); `None` if its container has ended.
+impl NamespaceFinder {
+    /// Opens the namespace to which the host of `nl` has assigned this ID (`Link::peer_nsid`);
+    /// `None` if its container has ended.
     pub async fn open(&mut self, nl: &Netlink, nsid: i32) -> Option<Netns> {
         match self.by_nsid.get(&nsid).map(|path| Netns::open(path)) {
             Some(Ok(ns)) if nl.nsid_of(&ns).await.ok() == Some(Some(nsid)) => return Some(ns),
@@ -73,7 +75,8 @@ impl Finder {
     }
 }
 
-/// As [`Netlink::nsid_of`], for a thread that may block. The numbers are from `linux/net_namespace.h`.
+/// As [`Netlink::nsid_of`], for a thread that may block. The numbers are from
+/// `linux/net_namespace.h`.
 fn nsid_of(socket: &Socket, ns: &Netns) -> Option<i32> {
     const NETNSA_NSID: u16 = 1;
     const NETNSA_FD: u16 = 3;

@@ -1,9 +1,10 @@
-//! Network devices of weave's Open vSwitch datapath (docs/reference/ovs.md). The datapath's device is a port of the bridge; the
-//! VXLAN devices and the TAP device of sleeve are ports of the datapath.
+//! Network devices of weave's Open vSwitch datapath (docs/reference/ovs.md). The datapath's device
+//! is a port of the bridge; the VXLAN devices and the TAP device of sleeve are ports of the
+//! datapath.
 
 use std::io;
 
-use super::Client;
+use super::OvsClient;
 use crate::bridge::{self, MIN_PORT_MTU, PortFlags};
 use crate::bridge_check::{self, MISSING, first_fault};
 use crate::link::Link;
@@ -13,7 +14,8 @@ use crate::{NetError, Netlink};
 pub const DATAPATH: &str = "weave-ovs";
 /// Type of a datapath's device.
 const KIND: &str = "openvswitch";
-/// Alias by which the datapath's VXLAN devices are recognised, even after another program has deleted the datapath.
+/// Alias by which the datapath's VXLAN devices are recognised, even after another program has
+/// deleted the datapath.
 const ALIAS: &str = "port of weave-ovs";
 /// Options of the datapath's device in the bridge.
 const FLAGS: PortFlags = PortFlags {
@@ -25,10 +27,10 @@ const FLAGS: PortFlags = PortFlags {
 pub(crate) async fn change(
     nl: &Netlink,
     name: &'static str,
-    work: fn(&mut Client) -> io::Result<()>,
+    work: fn(&mut OvsClient) -> io::Result<()>,
 ) -> Result<bool, NetError> {
     nl.ns()
-        .run(move || match Client::open(name) {
+        .run(move || match OvsClient::open(name) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
             client => work(&mut client?).map(|()| true),
         })
@@ -51,7 +53,7 @@ pub fn vxlan_port(link: &Link) -> Option<u16> {
 
 /// Creates the datapath if it is missing, and makes it a port of the bridge.
 async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
-    change(nl, DATAPATH, Client::create).await?;
+    change(nl, DATAPATH, OvsClient::create).await?;
     let link = nl.link(DATAPATH).await?;
     if !is_datapath(&link) {
         return Err(NetError::wrong_kind(&link, KIND));
@@ -60,12 +62,12 @@ async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
     bridge::add_overlay_port(nl, &link, bridge, FLAGS).await
 }
 
-/// Creates the datapath and the VXLAN device `name` for a UDP port, if they are missing. The device is then ready for
-/// [`Client::set_port`].
+/// Creates the datapath and the VXLAN device `name` for a UDP port, if they are missing. The device
+/// is then ready for [`OvsClient::set_port`].
 ///
 /// # Errors
-/// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or configure a
-/// device.
+/// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or
+/// configure a device.
 pub async fn ensure_vxlan(
     nl: &Netlink,
     name: &str,
@@ -85,7 +87,8 @@ pub async fn ensure_vxlan(
     Ok(link)
 }
 
-/// Makes a device ready for [`Client::set_port`], and takes it out of a bridge into which another program has put it.
+/// Makes a device ready for [`OvsClient::set_port`], and takes it out of a bridge into which
+/// another program has put it.
 ///
 /// # Errors
 /// If the device is gone, or the kernel refuses the change.
@@ -98,7 +101,8 @@ pub async fn prepare_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     bridge::bring_up(nl, link).await.map(drop)
 }
 
-/// Returns the first fault of a port of the datapath, or of the datapath itself. `links` are all devices.
+/// Returns the first fault of a port of the datapath, or of the datapath itself. `links` are all
+/// devices.
 #[must_use]
 pub fn port_fault(found: Option<&Link>, bridge: &Link, links: &[Link]) -> Option<&'static str> {
     let Some(found) = found else {
@@ -122,14 +126,15 @@ pub fn port_fault(found: Option<&Link>, bridge: &Link, links: &[Link]) -> Option
     ])
 }
 
-/// Removes the datapath with its flows and VXLAN devices, if they exist. Does not load the kernel's module.
+/// Removes the datapath with its flows and VXLAN devices, if they exist. Does not load the kernel's
+/// module.
 ///
 /// # Errors
 /// If the devices cannot be listed, or one cannot be deleted.
 pub async fn remove(nl: &Netlink) -> Result<(), NetError> {
     for link in nl.links().await? {
         if is_datapath(&link) {
-            change(nl, DATAPATH, Client::delete).await?;
+            change(nl, DATAPATH, OvsClient::delete).await?;
         } else if vxlan_port(&link).is_some() {
             nl.delete(&link).await?;
         }

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::{SocketAddr, protocols::NETLINK_GENERIC};
 
-use crate::raw_netlink::{self, Message, find_array};
+use crate::raw_netlink::{self, KernelMessage, find_array};
 
 /// Size of the receive buffer in bytes: a frame of 64 KiB, and its metadata.
 const BUFFER_SIZE: usize = 80 << 10;
@@ -20,7 +20,7 @@ const FAMILY_NAME: u16 = 2;
 
 /// What a request asks the kernel for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replies {
+pub enum ExpectedReplies {
     /// All objects that match.
     Dump,
     /// At most one object, and an acknowledgement.
@@ -58,7 +58,7 @@ impl AsRef<[u8]> for Attributes {
 }
 
 /// Socket in the network namespace of the thread that has opened it.
-pub(super) struct Socket {
+pub(super) struct GenlSocket {
     socket: netlink_sys::Socket,
     /// Netlink address of the socket.
     pub(super) port: u32,
@@ -66,7 +66,7 @@ pub(super) struct Socket {
     buffer: Vec<u8>,
 }
 
-impl Socket {
+impl GenlSocket {
     pub(super) fn open() -> io::Result<Self> {
         let mut socket = netlink_sys::Socket::new(NETLINK_GENERIC)?;
         let port = socket.bind_auto()?.port_number();
@@ -81,14 +81,15 @@ impl Socket {
         })
     }
 
-    /// Returns the ID of a family; `None` if the kernel has no module for it. The kernel loads modules on demand.
+    /// Returns the ID of a family; `None` if the kernel has no module for it. The kernel loads
+    /// modules on demand.
     pub(super) fn family(&mut self, name: &str) -> io::Result<Option<u16>> {
         let name = Attributes::text(FAMILY_NAME, name);
         let mut id = None;
 
         match self.request(
             CONTROL,
-            Replies::Single,
+            ExpectedReplies::Single,
             &[&GET_FAMILY, name.as_ref()],
             |reply| id = find_array(reply.get(4..).unwrap_or_default(), FAMILY_ID),
         ) {
@@ -97,17 +98,18 @@ impl Socket {
         }
     }
 
-    /// Sends a request that consists of `parts`, and passes each reply to `read`, without the netlink header.
+    /// Sends a request that consists of `parts`, and passes each reply to `read`, without the
+    /// netlink header.
     pub(super) fn request(
         &mut self,
         family: u16,
-        replies: Replies,
+        replies: ExpectedReplies,
         parts: &[&[u8]],
         mut read: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         let sequence = self.sequence;
-        let flags = if replies == Replies::Dump {
+        let flags = if replies == ExpectedReplies::Dump {
             NLM_F_DUMP
         } else {
             NLM_F_ACK
@@ -133,14 +135,14 @@ impl Socket {
     }
 
     /// Returns the messages in the next datagram, without waiting for one.
-    pub(super) fn receive(&mut self) -> io::Result<impl Iterator<Item = Message<'_>>> {
+    pub(super) fn receive(&mut self) -> io::Result<impl Iterator<Item = KernelMessage<'_>>> {
         self.buffer.clear();
         self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
         Ok(raw_netlink::messages(&self.buffer))
     }
 }
 
-impl AsFd for Socket {
+impl AsFd for GenlSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -168,7 +170,7 @@ mod tests {
 
     #[test]
     fn family_ids_are_resolved() {
-        let mut socket = Socket::open().unwrap();
+        let mut socket = GenlSocket::open().unwrap();
         assert_eq!(socket.family("no-such-one").unwrap(), None);
         assert_eq!(socket.family("nlctrl").unwrap(), Some(CONTROL));
     }

@@ -1,6 +1,6 @@
-//! Datapaths of the kernel's Open vSwitch module, through generic netlink (linux/openvswitch.h): ports, flows and
-//! upcalls. An upcall passes a frame to userspace, usually a *miss*: a frame that matches no flow. Sockets belong to
-//! the network namespace of the thread that opens them.
+//! Datapaths of the kernel's Open vSwitch module, through generic netlink (linux/openvswitch.h):
+//! ports, flows and upcalls. An upcall passes a frame to userspace, usually a *miss*: a frame that
+//! matches no flow. Sockets belong to the network namespace of the thread that opens them.
 //!
 //! A client sends the requests about one datapath, and a separate socket receives its upcalls.
 
@@ -10,7 +10,7 @@ pub mod genl;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use genl::{Attributes, Socket};
+use genl::{Attributes, GenlSocket};
 use libc::{SO_RCVBUFFORCE, SOL_SOCKET};
 use weave_types::sockopt;
 
@@ -27,7 +27,7 @@ pub enum FlowKeys {
 
 /// Netlink families, in the order of [`FAMILIES`].
 #[derive(Clone, Copy)]
-enum Family {
+enum OvsFamily {
     Datapath,
     Port,
     Flow,
@@ -93,7 +93,7 @@ const UPCALL_QUEUE: i32 = 1 << 20;
 
 /// Numbers of packets since a datapath was created.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Lookups {
+pub struct LookupCounters {
     /// Packets that matched a flow.
     pub hit: u64,
     /// Packets that matched none.
@@ -114,11 +114,11 @@ pub struct ListedFlow {
 }
 
 /// Connection for requests about one datapath. All methods fail with the kernel's error.
-pub struct Client {
-    socket: Socket,
+pub struct OvsClient {
+    socket: GenlSocket,
     families: [u16; 4],
     name: &'static str,
-    /// Interface index of the datapath; 0 before [`Client::direct_misses`].
+    /// Interface index of the datapath; 0 before [`OvsClient::direct_misses`].
     index: u32,
 }
 
@@ -128,13 +128,13 @@ fn counters<const N: usize>(attributes: &[u8], kind: u16) -> [u64; N] {
     std::array::from_fn(|at| words.get(at).copied().map_or(0, u64::from_ne_bytes))
 }
 
-impl Client {
+impl OvsClient {
     /// Connects to the kernel. The datapath need not exist.
     ///
     /// # Errors
     /// [`io::ErrorKind::Unsupported`] if the kernel has no Open vSwitch.
     pub fn open(name: &'static str) -> io::Result<Self> {
-        let mut socket = Socket::open()?;
+        let mut socket = GenlSocket::open()?;
         let mut families = [0; 4];
         let missing = "the kernel has no Open vSwitch: install its module, so that `modprobe openvswitch` works";
 
@@ -155,14 +155,14 @@ impl Client {
     /// Sends a request, and passes the attributes of each reply to `read`.
     fn exchange(
         &mut self,
-        family: Family,
+        family: OvsFamily,
         command: u8,
         attributes: &Attributes,
         mut read: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         let replies = match (family, command) {
-            (Family::Flow, GET) => genl::Replies::Dump,
-            _ => genl::Replies::Single,
+            (OvsFamily::Flow, GET) => genl::ExpectedReplies::Dump,
+            _ => genl::ExpectedReplies::Single,
         };
         let id = self.families[family as usize];
         let (_, version) = FAMILIES[family as usize];
@@ -180,7 +180,7 @@ impl Client {
     /// Sends a request, and returns the attributes of the reply.
     fn request(
         &mut self,
-        family: Family,
+        family: OvsFamily,
         command: u8,
         attributes: &Attributes,
     ) -> io::Result<Vec<u8>> {
@@ -199,32 +199,37 @@ impl Client {
     /// Creates the datapath, if no device has its name.
     pub(crate) fn create(&mut self) -> io::Result<()> {
         let request = self.with_features(BY_PORT).with(DATAPATH_UPCALLS, [0; 4]);
-        ignore_errno(self.request(Family::Datapath, NEW, &request), libc::EEXIST)
+        ignore_errno(
+            self.request(OvsFamily::Datapath, NEW, &request),
+            libc::EEXIST,
+        )
     }
 
     /// Deletes the datapath and its ports, if it exists. Devices that were added as ports are kept.
     pub(crate) fn delete(&mut self) -> io::Result<()> {
         let request = Attributes::text(DATAPATH_NAME, self.name);
         ignore_errno(
-            self.request(Family::Datapath, DELETE, &request),
+            self.request(OvsFamily::Datapath, DELETE, &request),
             libc::ENODEV,
         )
     }
 
-    /// Finds the datapath, which may have been created again, and directs the misses of its own device to the socket
-    /// with the address `upcalls`. Must precede requests about ports, flows and packets.
+    /// Finds the datapath, which may have been created again, and directs the misses of its own
+    /// device to the socket with the address `upcalls`. Must precede requests about ports, flows
+    /// and packets.
     ///
     /// # Errors
     /// If the datapath is missing, or the kernel refuses its settings.
     pub fn direct_misses(&mut self, upcalls: u32) -> io::Result<()> {
         self.index = nix::net::if_::if_nametoindex(self.name)?;
 
-        // `ovs-dpctl` may switch a datapath to per-CPU sockets, even if it only reads. Register the socket for that mode as well, so that misses still arrive.
+        // `ovs-dpctl` may switch a datapath to per-CPU sockets, even if it only reads. Register the
+        // socket for that mode as well, so that misses still arrive.
         let by_cpu = self
             .with_features(BY_CPU)
             .with(DATAPATH_UPCALLS_BY_CPU, upcalls.to_ne_bytes());
         ignore_errno(
-            self.request(Family::Datapath, SET, &by_cpu),
+            self.request(OvsFamily::Datapath, SET, &by_cpu),
             libc::EOPNOTSUPP,
         )?;
         self.check()?;
@@ -236,29 +241,29 @@ impl Client {
     /// Creates or changes a port, whose misses go to the socket with the address `upcalls`.
     fn put_port(&mut self, command: u8, port: Attributes, upcalls: u32) -> io::Result<()> {
         let port = port.with(PORT_UPCALLS, upcalls.to_ne_bytes());
-        self.request(Family::Port, command, &port).map(drop)
+        self.request(OvsFamily::Port, command, &port).map(drop)
     }
 
     /// Restores the features of the datapath if they have changed, and returns its statistics.
     ///
     /// # Errors
     /// If the datapath is missing, or the kernel refuses its settings.
-    pub fn check(&mut self) -> io::Result<Lookups> {
+    pub fn check(&mut self) -> io::Result<LookupCounters> {
         let reply = self.request(
-            Family::Datapath,
+            OvsFamily::Datapath,
             GET,
             &Attributes::text(DATAPATH_NAME, self.name),
         )?;
         if find_array(&reply, DATAPATH_FEATURES) != Some(BY_PORT.to_ne_bytes()) {
-            self.request(Family::Datapath, SET, &self.with_features(BY_PORT))?;
+            self.request(OvsFamily::Datapath, SET, &self.with_features(BY_PORT))?;
         }
 
         let [hit, missed, lost] = counters(&reply, DATAPATH_STATS);
-        Ok(Lookups { hit, missed, lost })
+        Ok(LookupCounters { hit, missed, lost })
     }
 
-    /// Makes a device the port `number`, whose misses go to the socket with the address `upcalls`. If it is that port
-    /// already, its traffic is not interrupted.
+    /// Makes a device the port `number`, whose misses go to the socket with the address `upcalls`.
+    /// If it is that port already, its traffic is not interrupted.
     ///
     /// # Errors
     /// If the kernel refuses to remove a stale port, or to add or change this one.
@@ -273,15 +278,16 @@ impl Client {
         let by_name = Attributes::text(PORT_NAME, name);
 
         let found = self
-            .request(Family::Port, GET, &by_number)
+            .request(OvsFamily::Port, GET, &by_number)
             .unwrap_or_default();
         if find_array(&found, PORT_IFINDEX) == Some(ifindex.to_ne_bytes()) {
             return self.put_port(SET, by_number, upcalls);
         }
 
-        // The kernel removes the port of a deleted device with a delay, so a stale port may still have this number or name.
+        // The kernel removes the port of a deleted device with a delay, so a stale port may still
+        // have this number or name.
         for stale in [&by_number, &by_name] {
-            ignore_errno(self.request(Family::Port, DELETE, stale), libc::ENODEV)?;
+            ignore_errno(self.request(OvsFamily::Port, DELETE, stale), libc::ENODEV)?;
         }
 
         let port = by_name.with(PORT_NUMBER, number.to_ne_bytes());
@@ -304,10 +310,10 @@ impl Client {
             .with(FLOW_MASK, mask)
             .with(FLOW_ACTIONS, actions);
 
-        let put = match self.request(Family::Flow, NEW, &flow) {
+        let put = match self.request(OvsFamily::Flow, NEW, &flow) {
             // The flow exists, but the kernel has also compared fields that the mask excludes.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
-                self.request(Family::Flow, SET, &flow)
+                self.request(OvsFamily::Flow, SET, &flow)
             }
             added => added,
         };
@@ -323,7 +329,7 @@ impl Client {
             [] => Attributes::of(FLOW_KEY, key),
             _ => Attributes::of(FLOW_ID, id),
         };
-        ignore_errno(self.request(Family::Flow, DELETE, &flow), libc::ENOENT)
+        ignore_errno(self.request(OvsFamily::Flow, DELETE, &flow), libc::ENOENT)
     }
 
     /// Returns all flows.
@@ -338,7 +344,7 @@ impl Client {
         let request = Attributes::of(FLOW_OMIT, omitted.to_ne_bytes());
 
         let mut flows = Vec::new();
-        self.exchange(Family::Flow, GET, &request, |flow| {
+        self.exchange(OvsFamily::Flow, GET, &request, |flow| {
             let [id, key] =
                 [FLOW_ID, FLOW_KEY].map(|kind| find(flow, kind).unwrap_or_default().to_vec());
             let used = counters(flow, FLOW_STATS);
@@ -361,21 +367,22 @@ impl Client {
         let packet = Attributes::of(PACKET_FRAME, frame)
             .with(PACKET_KEY, key)
             .with(PACKET_ACTIONS, actions);
-        self.request(Family::Packet, EXECUTE, &packet).map(drop)
+        self.request(OvsFamily::Packet, EXECUTE, &packet).map(drop)
     }
 }
 
 /// Socket to which the kernel passes frames that match no flow, or whose flow asks for it.
-pub struct Upcalls(Socket);
+pub struct UpcallSocket(GenlSocket);
 
-impl Upcalls {
+impl UpcallSocket {
     /// Opens a socket.
     ///
     /// # Errors
     /// If the kernel refuses a generic netlink socket.
     pub fn open() -> io::Result<Self> {
-        let socket = Socket::open()?;
-        // Forcing the buffer size fails in a user namespace, where the socket keeps the default size.
+        let socket = GenlSocket::open()?;
+        // Forcing the buffer size fails in a user namespace, where the socket keeps the default
+        // size.
         let _ = sockopt::set(&socket.as_fd(), SOL_SOCKET, SO_RCVBUFFORCE, UPCALL_QUEUE);
         Ok(Self(socket))
     }
@@ -398,7 +405,7 @@ impl Upcalls {
     }
 }
 
-impl AsFd for Upcalls {
+impl AsFd for UpcallSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }

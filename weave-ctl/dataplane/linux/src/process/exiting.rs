@@ -1,7 +1,7 @@
 //! Detects processes that were killed but have not exited completely.
 //!
-//! The kernel closes the files of a dying process one by one: locks may be free while ports and the database are still
-//! in use. A new daemon has to wait until the old process is gone.
+//! The kernel closes the files of a dying process one by one: locks may be free while ports and the
+//! database are still in use. A new daemon has to wait until the old process is gone.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,8 @@ const PF_EXITING: u64 = 0x4;
 /// Bit of SIGKILL in the masks of pending signals in `/proc/PID/status`.
 const SIGKILL_BIT: u64 = 1 << (libc::SIGKILL - 1);
 
-/// Returns whether the process was killed or is exiting. A zombie without other threads counts as gone.
+/// Returns whether the process was killed or is exiting. A zombie without other threads counts as
+/// gone.
 #[must_use]
 pub fn is_exiting(pid: i32) -> bool {
     is_exiting_in(Path::new("/proc"), pid)
@@ -19,7 +20,7 @@ pub fn is_exiting(pid: i32) -> bool {
 
 fn is_exiting_in(proc: &Path, pid: i32) -> bool {
     let process = proc.join(pid.to_string());
-    let Some(leader) = Task::read(&process) else {
+    let Some(leader) = ThreadState::read(&process) else {
         return false;
     };
     if leader.is_zombie {
@@ -29,29 +30,29 @@ fn is_exiting_in(proc: &Path, pid: i32) -> bool {
     leader.is_exiting || leader.is_killed || threads(&process).any(|task| task.is_killed)
 }
 
-fn threads(process: &Path) -> impl Iterator<Item = Task> {
+fn threads(process: &Path) -> impl Iterator<Item = ThreadState> {
     fs::read_dir(process.join("task"))
         .into_iter()
         .flatten()
         .flatten()
-        .filter_map(|task| Task::read(&task.path()))
+        .filter_map(|task| ThreadState::read(&task.path()))
 }
 
 /// State of one thread (proc(5)).
-struct Task {
+struct ThreadState {
     is_zombie: bool,
     is_exiting: bool,
     is_killed: bool,
     threads: u64,
 }
 
-impl Task {
+impl ThreadState {
     fn read(directory: &Path) -> Option<Self> {
         let status = fs::read_to_string(directory.join("status")).ok()?;
         let stat = fs::read_to_string(directory.join("stat")).ok()?;
 
-        // The process name may contain brackets. Fields after the last one: state, ppid, pgrp, session, tty_nr, tpgid,
-        // flags.
+        // The process name may contain brackets. Fields after the last one: state, ppid, pgrp,
+        // session, tty_nr, tpgid, flags.
         let flags = stat.rsplit(')').next()?.split_whitespace().nth(6);
 
         Some(Self {
@@ -90,7 +91,9 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         child.kill().unwrap();
-        while Task::read(Path::new(&format!("/proc/{pid}"))).is_some_and(|task| !task.is_zombie) {
+        while ThreadState::read(Path::new(&format!("/proc/{pid}")))
+            .is_some_and(|task| !task.is_zombie)
+        {
             std::thread::yield_now();
         }
         assert!(!is_exiting(pid), "a zombie that was not waited for");

@@ -1,5 +1,5 @@
-//! Auxiliary processes that outlive the daemon (standby process, supervisor). Each kind has its own process name and a
-//! PID file in the run directory.
+//! Auxiliary processes that outlive the daemon (standby process, supervisor). Each kind has its own
+//! process name and a PID file in the run directory.
 
 use std::ffi::CStr;
 use std::fs;

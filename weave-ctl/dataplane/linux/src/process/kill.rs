@@ -1,10 +1,12 @@
-//! Kills the main process of a container without the risk of killing another process that got the same ID.
+//! Kills the main process of a container without the risk of killing another process that got the
+//! same ID.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 
-/// Kills a process if `is_target` returns true. The signal goes through a pidfd that is opened before the check, so it
-/// cannot hit another process that gets the same ID meanwhile. A process that has ended is not an error.
+/// Kills a process if `is_target` returns true. The signal goes through a pidfd that is opened
+/// before the check, so it cannot hit another process that gets the same ID meanwhile. A process
+/// that has ended is not an error.
 ///
 /// # Errors
 /// The kernel's error.

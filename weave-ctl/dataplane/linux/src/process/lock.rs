@@ -1,10 +1,11 @@
 //! Lock file that allows one daemon per host: `weave.lock` in the run directory.
 //!
-//! The kernel releases the locks when the process ends, so that no stale lock remains. Two bytes are locked: the second
-//! excludes other daemons, the first marks the PID in the file as valid.
+//! The kernel releases the locks when the process ends, so that no stale lock remains. Two bytes
+//! are locked: the second excludes other daemons, the first marks the PID in the file as valid.
 //!
-//! Any user may read the file, and can therefore put a read lock on it. weave takes only write locks, so a file with a
-//! read lock is replaced by one that others can open only after it is locked.
+//! Any user may read the file, and can therefore put a read lock on it. weave takes only write
+//! locks, so a file with a read lock is replaced by one that others can open only after it is
+//! locked.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -22,7 +23,7 @@ const EXCLUSION: libc::off_t = 1;
 
 /// Lock that is released on drop.
 #[derive(Debug)]
-pub struct Lock {
+pub struct DaemonLock {
     /// Holds the locks; closing the file releases them.
     file: File,
 }
@@ -38,19 +39,20 @@ pub enum LockError {
     File { path: PathBuf, source: io::Error },
 }
 
-/// Borrows the lock file. The lock is held until all duplicates of the descriptor are closed, even in other processes.
-impl AsFd for Lock {
+/// Borrows the lock file. The lock is held until all duplicates of the descriptor are closed, even
+/// in other processes.
+impl AsFd for DaemonLock {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
 }
 
-impl Lock {
+impl DaemonLock {
     /// Acquires the lock and writes the PID into the file. Creates the directory if missing.
     ///
     /// # Errors
-    /// [`LockError::Held`] if another process has the lock; [`LockError::File`] if the file cannot be created, locked
-    /// or written.
+    /// [`LockError::Held`] if another process has the lock; [`LockError::File`] if the file cannot
+    /// be created, locked or written.
     pub fn acquire(run_dir: &Path) -> Result<Self, LockError> {
         let path = lock_path(run_dir);
         let failed = |source| LockError::File {
@@ -134,8 +136,8 @@ impl Lock {
         lock.is_some() && open.any(|descriptor| file_identity(descriptor.path()) == lock)
     }
 
-    /// Returns the PID of the last holder if it was killed but has not exited completely. Such a process may use ports
-    /// and the database for longer than the lock.
+    /// Returns the PID of the last holder if it was killed but has not exited completely. Such a
+    /// process may use ports and the database for longer than the lock.
     #[must_use]
     pub fn exiting_holder(run_dir: &Path) -> Option<i32> {
         let last = read_pid(File::open(lock_path(run_dir)).ok()?);
@@ -187,30 +189,32 @@ mod tests {
     fn the_lock_is_held_until_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let run = dir.path().join("run");
-        assert_eq!(Lock::holder(&run), None);
-        let lock = Lock::acquire(&run).unwrap();
+        assert_eq!(DaemonLock::holder(&run), None);
+        let lock = DaemonLock::acquire(&run).unwrap();
         let ours = i32::try_from(std::process::id()).unwrap();
-        assert_eq!(Lock::holder(&run), Some(ours));
-        assert!(matches!(Lock::acquire(&run), Err(LockError::Held(Some(pid))) if pid == ours));
+        assert_eq!(DaemonLock::holder(&run), Some(ours));
+        assert!(
+            matches!(DaemonLock::acquire(&run), Err(LockError::Held(Some(pid))) if pid == ours)
+        );
         drop(lock);
-        assert_eq!(Lock::holder(&run), None);
-        drop(Lock::acquire(&run).unwrap());
+        assert_eq!(DaemonLock::holder(&run), None);
+        drop(DaemonLock::acquire(&run).unwrap());
     }
 
     #[test]
     fn a_readers_lock_does_not_keep_the_daemon_out() {
         for position in [PID_VALID, EXCLUSION] {
             let dir = tempfile::tempdir().unwrap();
-            drop(Lock::acquire(dir.path()).unwrap());
+            drop(DaemonLock::acquire(dir.path()).unwrap());
             let reader = File::open(lock_path(dir.path())).unwrap();
             let shared = libc::flock {
                 l_type: libc::F_RDLCK as libc::c_short,
                 ..byte(position)
             };
             fcntl(&reader, FcntlArg::F_OFD_SETLKW(&shared)).unwrap();
-            let _lock = Lock::acquire(dir.path()).unwrap();
+            let _lock = DaemonLock::acquire(dir.path()).unwrap();
             assert!(matches!(
-                Lock::acquire(dir.path()),
+                DaemonLock::acquire(dir.path()),
                 Err(LockError::Held(Some(_)))
             ));
         }
@@ -220,7 +224,7 @@ mod tests {
     fn a_stale_pid_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("weave.lock"), "1\n").unwrap();
-        assert_eq!(Lock::holder(dir.path()), None);
+        assert_eq!(DaemonLock::holder(dir.path()), None);
     }
 
     #[test]
@@ -228,7 +232,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        let error = Lock::acquire(&file).unwrap_err().to_string();
+        let error = DaemonLock::acquire(&file).unwrap_err().to_string();
         assert!(error.contains("weave.lock"), "{error}");
     }
 }

@@ -1,4 +1,5 @@
-//! Writes a message to the standard error of a container's main process, where `docker run` and `docker logs` show it.
+//! Writes a message to the standard error of a container's main process, where `docker run` and
+//! `docker logs` show it.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -20,7 +21,8 @@ pub fn write_line(pid: u32, line: &str) -> io::Result<()> {
         .custom_flags(libc::O_PATH)
         .open(format!("/proc/{pid}/fd/2"))?;
 
-    // The process can point the descriptor at any file that it may read, and the daemon would open that for writing.
+    // The process can point the descriptor at any file that it may read, and the daemon would open
+    // that for writing.
     if ![PIPEFS_MAGIC, DEVPTS_SUPER_MAGIC].contains(&fstatfs(&target)?.filesystem_type()) {
         return Err(io::ErrorKind::InvalidInput.into());
     }

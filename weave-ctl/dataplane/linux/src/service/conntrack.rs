@@ -1,5 +1,6 @@
-//! Lists and deletes entries of the kernel's connection tracking. A UDP client that keeps sending would otherwise stay
-//! with its first target for ever. Numbers are from `linux/netfilter/nfnetlink_conntrack.h`.
+//! Lists and deletes entries of the kernel's connection tracking. A UDP client that keeps sending
+//! would otherwise stay with its first target for ever. Numbers are from
+//! `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -36,7 +37,7 @@ const ALL_FAMILIES: [u8; 4] = [0; 4];
 
 /// Tracked TCP connection or UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Flow {
+pub struct TrackedFlow {
     /// Destination that the client has chosen.
     pub frontend: Frontend,
     /// Destination after translation.
@@ -47,7 +48,7 @@ pub struct Flow {
     pub seen_as: SocketAddr,
 }
 
-impl Flow {
+impl TrackedFlow {
     /// Returns whether source or destination is translated.
     #[must_use]
     pub fn is_translated(&self) -> bool {
@@ -61,8 +62,8 @@ impl Flow {
 /// If the kernel refuses to list the flows.
 pub async fn list(
     ns: &Netns,
-    is_wanted: impl Fn(&Flow) -> bool + Send + 'static,
-) -> Result<Vec<Flow>, NetError> {
+    is_wanted: impl Fn(&TrackedFlow) -> bool + Send + 'static,
+) -> Result<Vec<TrackedFlow>, NetError> {
     ns.try_run("list tracked connections", move || {
         let mut flows = Vec::new();
         sweep(|flow| {
@@ -74,21 +75,23 @@ pub async fn list(
     .await
 }
 
-/// Deletes the flows for which `is_stale` returns true. Their next packet passes the NAT rules again.
+/// Deletes the flows for which `is_stale` returns true. Their next packet passes the NAT rules
+/// again.
 ///
 /// # Errors
 /// If the kernel refuses to list the flows.
 pub async fn delete(
     ns: &Netns,
-    is_stale: impl Fn(Flow) -> bool + Send + 'static,
+    is_stale: impl Fn(TrackedFlow) -> bool + Send + 'static,
 ) -> Result<(), NetError> {
     ns.try_run("delete tracked connections", move || sweep(is_stale))
         .await
 }
 
 /// Like [`delete`], in the calling thread's network namespace.
-pub(crate) fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
-    // A dump walks the table of all namespaces, so skip it if this namespace tracks nothing, as most containers do.
+pub(crate) fn sweep(mut is_stale: impl FnMut(TrackedFlow) -> bool) -> io::Result<()> {
+    // A dump walks the table of all namespaces, so skip it if this namespace tracks nothing, as
+    // most containers do.
     let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
     if !count.is_ok_and(|count| count.trim() != "0") {
         return Ok(());
@@ -101,7 +104,8 @@ pub(crate) fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
     let mut deleted = Ok(0);
     raw_netlink::exchange(&lister, &request, |entry| {
         if deleted.is_ok() && flow(entry.body).is_some_and(&mut is_stale) {
-            // The dumped entry serves as the key of the deletion. The kernel's errors, such as for an expired flow, are never read.
+            // The dumped entry serves as the key of the deletion. The kernel's errors, such as for
+            // an expired flow, are never read.
             deleted = deleter.send(
                 &raw_netlink::request(IPCTNL_MSG_CT_DELETE, 0, 0, entry.body),
                 0,
@@ -112,12 +116,12 @@ pub(crate) fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
     deleted.map(drop)
 }
 
-fn flow(entry: &[u8]) -> Option<Flow> {
+fn flow(entry: &[u8]) -> Option<TrackedFlow> {
     let attributes = entry.get(ALL_FAMILIES.len()..)?;
     let (protocol, client, frontend) = tuple(find(attributes, CTA_TUPLE_ORIG)?)?;
     let (_, destination, seen_as) = tuple(find(attributes, CTA_TUPLE_REPLY)?)?;
 
-    Some(Flow {
+    Some(TrackedFlow {
         frontend: (frontend, protocol),
         destination,
         client,

@@ -16,11 +16,11 @@ const MAX_NAME: usize = 253;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     /// Whether the service is exported, imported or routed.
-    pub kind: Kind,
+    pub kind: ServiceDirection,
     /// Where clients connect.
-    pub listen: Listen,
+    pub listen: ListenSpec,
     /// Servers that share the connections; at least one.
-    pub targets: Vec<Target>,
+    pub targets: Vec<ServiceTarget>,
     /// Whether the targets get health checks.
     pub check: bool,
     /// Whether the client's address is replaced even where it could be kept.
@@ -29,7 +29,7 @@ pub struct Service {
 
 /// Direction of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
+pub enum ServiceDirection {
     /// From other machines to containers.
     Export,
     /// From containers to other machines.
@@ -38,7 +38,7 @@ pub enum Kind {
     Route,
 }
 
-impl Kind {
+impl ServiceDirection {
     /// All kinds.
     pub const ALL: [Self; 3] = [Self::Export, Self::Import, Self::Route];
 
@@ -88,7 +88,7 @@ pub enum ListenScope {
 
 /// Listening side of a service, which also identifies it: `[PLACE:]PORT[/PROTOCOL]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listen {
+pub struct ListenSpec {
     /// Addresses at which the port is open.
     pub place: ListenScope,
     /// Port to which clients connect.
@@ -97,7 +97,7 @@ pub struct Listen {
     pub protocol: Option<Protocol>,
 }
 
-impl Listen {
+impl ListenSpec {
     /// Returns the protocols of the service.
     pub fn protocols(&self) -> impl Iterator<Item = Protocol> + Clone + use<> {
         let only = self.protocol;
@@ -106,7 +106,8 @@ impl Listen {
             .filter(move |protocol| only.is_none_or(|only| only == *protocol))
     }
 
-    /// Returns whether both have the same port and a common protocol, regardless of their addresses.
+    /// Returns whether both have the same port and a common protocol, regardless of their
+    /// addresses.
     #[must_use]
     pub fn shares_port(&self, other: &Self) -> bool {
         self.port == other.port
@@ -120,22 +121,22 @@ impl Listen {
 /// Error in the text of a service's port or target.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidService {
-    /// The text is no [`Listen`].
+    /// The text is no [`ListenSpec`].
     #[error(
         "invalid port {0:?}: expected a form like 2211, eth0:2211, 192.0.2.1:53/udp or [2001:db8::1]:80/tcp"
     )]
     Listen(String),
-    /// The text is no [`Target`].
+    /// The text is no [`ServiceTarget`].
     #[error(
         "invalid target {0:?}: expected a form like web:80, 192.0.2.1:80 or [2001:db8::1]:80 (/tcp and /udp belong to the first port)"
     )]
     Target(String),
     /// The target's address cannot be that of a server.
     #[error("invalid target: {0}")]
-    Address(#[from] weave_types::usable::Unusable),
+    Address(#[from] weave_types::usable::UnusableValue),
 }
 
-impl FromStr for Listen {
+impl FromStr for ListenSpec {
     type Err = InvalidService;
 
     fn from_str(text: &str) -> Result<Self, InvalidService> {
@@ -143,7 +144,7 @@ impl FromStr for Listen {
     }
 }
 
-fn parse_listen(text: &str) -> Option<Listen> {
+fn parse_listen(text: &str) -> Option<ListenSpec> {
     let (rest, protocol) = match text.split_once('/') {
         Some((rest, name)) => {
             let protocol = Protocol::ALL
@@ -166,14 +167,14 @@ fn parse_listen(text: &str) -> Option<Listen> {
         },
     };
 
-    Some(Listen {
+    Some(ListenSpec {
         place,
         port: port(number)?,
         protocol,
     })
 }
 
-impl fmt::Display for Listen {
+impl fmt::Display for ListenSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.place {
             ListenScope::Bridge => write!(f, "{}", self.port),
@@ -189,14 +190,14 @@ impl fmt::Display for Listen {
 
 /// Server behind a service: `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
+pub struct ServiceTarget {
     /// IP address without brackets, DNS name, or container as in `weave attach`.
     pub host: String,
     /// Port at which the target listens.
     pub port: u16,
 }
 
-impl FromStr for Target {
+impl FromStr for ServiceTarget {
     type Err = InvalidService;
 
     fn from_str(text: &str) -> Result<Self, InvalidService> {
@@ -209,7 +210,7 @@ impl FromStr for Target {
     }
 }
 
-fn parse_target(text: &str) -> Option<Target> {
+fn parse_target(text: &str) -> Option<ServiceTarget> {
     let (host, number) = text.rsplit_once(':')?;
     let container = host.strip_prefix("netns:").or(host.strip_prefix("pid:"));
     let name = container.unwrap_or(host);
@@ -220,13 +221,13 @@ fn parse_target(text: &str) -> Option<Target> {
         Err(_) => return None,
     };
 
-    Some(Target {
+    Some(ServiceTarget {
         host,
         port: port(number)?,
     })
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for ServiceTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.host.parse::<Ipv6Addr>() {
             Ok(ip) => write!(f, "[{ip}]:{}", self.port),
@@ -247,7 +248,7 @@ mod tests {
     #[test]
     fn notation_round_trips() {
         for text in ["80", "*:80", "eth0.7:53/udp", "192.0.2.1:80/tcp", "[::]:80"] {
-            assert_eq!(text.parse::<Listen>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<ListenSpec>().unwrap().to_string(), text);
         }
         for text in [
             "web:80",
@@ -255,7 +256,7 @@ mod tests {
             "db.example.com.:1",
             "[2001:db8::1]:65535",
         ] {
-            assert_eq!(text.parse::<Target>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<ServiceTarget>().unwrap().to_string(), text);
         }
     }
 
@@ -272,10 +273,10 @@ mod tests {
             "web",
         ] {
             assert!(
-                text.parse::<Listen>().is_err() && text.parse::<Target>().is_err(),
+                text.parse::<ListenSpec>().is_err() && text.parse::<ServiceTarget>().is_err(),
                 "{text}"
             );
         }
-        assert!("0.0.0.0:80".parse::<Target>().is_err());
+        assert!("0.0.0.0:80".parse::<ServiceTarget>().is_err());
     }
 }

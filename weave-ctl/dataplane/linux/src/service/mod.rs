@@ -1,12 +1,12 @@
-//! Port forwarding into and out of the weave network (`weave service`, docs/reference/services.md): definitions of services, and
-//! their NAT rules, routes and connection tracking entries.
+//! Port forwarding into and out of the weave network (`weave service`, docs/reference/services.md):
+//! definitions of services, and their NAT rules, routes and connection tracking entries.
 
 pub mod conntrack;
 mod definition;
 pub mod reply_route;
 pub mod rules;
 
-pub use definition::{Kind, Listen, ListenScope, Protocol, Service, Target};
+pub use definition::{ListenScope, ListenSpec, Protocol, Service, ServiceDirection, ServiceTarget};
 
 use crate::{NetError, Netlink, Netns};
 

@@ -1,5 +1,6 @@
-//! Routes inside a container on this host that send the replies of an exported port back through the bridge, so that
-//! the server can see the real addresses of its clients. All other traffic of the container keeps its routes:
+//! Routes inside a container on this host that send the replies of an exported port back through
+//! the bridge, so that the server can see the real addresses of its clients. All other traffic of
+//! the container keeps its routes:
 //!
 //! ```text
 //! 30564: from 10.32.0.2 ipproto tcp sport 4422 lookup TABLE
@@ -18,13 +19,15 @@ use super::Protocol;
 use crate::link::Link;
 use crate::{NetError, Netlink, bridge, namespaces, underlay};
 
-/// Priority of the rules, just before those of [`crate::routes`]. [`clear`] deletes by priority, so they must differ.
+/// Priority of the rules, just before those of [`crate::routes`]. [`clear`] deletes by priority, so
+/// they must differ.
 const PRIORITY: u32 = 0x7764;
 /// Number of the routing table, to which the index of the container's interface is added.
 const FIRST_TABLE: u32 = 0x7764_0000;
 
-/// Routes the replies of `server` through this host. `port`: host end of the server's interface. Returns `false` if the
-/// container is not found, or if the routes would disturb its other traffic. Idempotent.
+/// Routes the replies of `server` through this host. `port`: host end of the server's interface.
+/// Returns `false` if the container is not found, or if the routes would disturb its other traffic.
+/// Idempotent.
 ///
 /// # Errors
 /// If the container has ended, or the kernel refuses.
@@ -82,7 +85,8 @@ pub async fn ensure(
         RuleAttribute::SourcePortRange(ports),
     ]);
 
-    // The rule for UDP cannot match the source address: most UDP servers have none until the route is chosen.
+    // The rule for UDP cannot match the source address: most UDP servers have none until the route
+    // is chosen.
     if protocol == Protocol::Tcp {
         rule.header.src_len = if server.is_ipv4() { 32 } else { 128 };
         rule.attributes.push(RuleAttribute::Source(server.ip()));
@@ -99,8 +103,9 @@ fn route_through(table: u32, index: u32) -> RouteMessageBuilder<IpAddr> {
         .output_interface(index)
 }
 
-/// Returns whether the routing rule would divert no replies that must take another route. It would do so if the interface
-/// `index` has a router other than `gateway`, or, for UDP, if any route uses another interface.
+/// Returns whether the routing rule would divert no replies that must take another route. It would
+/// do so if the interface `index` has a router other than `gateway`, or, for UDP, if any route uses
+/// another interface.
 async fn is_conflict_free(
     guest: &Netlink,
     index: u32,
@@ -126,7 +131,8 @@ fn rule(family: AddressFamily) -> RuleMessage {
     rule
 }
 
-/// Removes the rules from all attached containers. The routes are unused then, and vanish with the interface.
+/// Removes the rules from all attached containers. The routes are unused then, and vanish with the
+/// interface.
 pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
     let known = namespaces::by_nsid(nl).await;
     let links = nl.links().await?;

@@ -1,15 +1,15 @@
-//! NAT rules of all services, in the nftables table `inet weave-services`, which is replaced in one transaction. The
-//! rules see only the first packet of a connection; connection tracking translates the others. The packets of
-//! clients get a priority mark, by which [`crate::gateway`] admits them.
+//! NAT rules of all services, in the nftables table `inet weave-services`, which is replaced in one
+//! transaction. The rules see only the first packet of a connection; connection tracking translates
+//! the others. The packets of clients get a priority mark, by which [`crate::gateway`] admits them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use weave_common::policy::mark::{SERVICE, Text};
+use weave_common::policy::mark::{MarkText, SERVICE};
 
 use super::Protocol;
-use crate::firewall::managed::Tables;
+use crate::firewall::managed::NftTables;
 use crate::firewall::nft;
 
 const FAMILY: &str = "inet";
@@ -20,16 +20,17 @@ pub type Frontend = (SocketAddr, Protocol);
 
 /// Destination to which the kernel forwards connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Destination {
+pub struct NatDestination {
     /// Address and port of the server.
     pub address: SocketAddr,
-    /// Whether replies to other machines return through this host, so that their address need not be replaced.
+    /// Whether replies to other machines return through this host, so that their address need not
+    /// be replaced.
     pub keeps_client: bool,
 }
 
 /// Treatment of new connections to one frontend.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Forward {
+pub struct PortForward {
     /// Address, port and protocol to which clients connect.
     pub frontend: Frontend,
     /// Interfaces whose clients go to `destinations`, as do clients on this host.
@@ -39,7 +40,7 @@ pub struct Forward {
     /// Exceptions from `is_public`.
     pub shut_interfaces: BTreeSet<String>,
     /// Destinations, used in turn. If there is none, all clients go to the relay.
-    pub destinations: Vec<Destination>,
+    pub destinations: Vec<NatDestination>,
     /// Socket of the daemon that passes on the connections that the kernel cannot forward.
     pub relay: SocketAddr,
     /// Whether clients are refused, because the service has no target.
@@ -48,7 +49,7 @@ pub struct Forward {
 
 /// Rules of the base chains, and the chains that they jump to.
 #[derive(Default)]
-struct Chains {
+struct ServiceChains {
     prerouting: String,
     output: String,
     input: String,
@@ -58,9 +59,9 @@ struct Chains {
     sent: String,
 }
 
-impl Chains {
-    fn add(&mut self, number: usize, forward: &Forward) {
-        let Forward {
+impl ServiceChains {
+    fn add(&mut self, number: usize, forward: &PortForward) {
+        let PortForward {
             frontend: (address, protocol),
             relay,
             ..
@@ -77,7 +78,7 @@ impl Chains {
         let _ = writeln!(
             self.marks,
             "{translated} meta priority set {} return",
-            Text(SERVICE)
+            MarkText(SERVICE)
         );
 
         let _ = writeln!(self.balancers, "chain frontend{number} {{");
@@ -90,7 +91,8 @@ impl Chains {
                 destination.address
             );
             if destination.keeps_client {
-                // A translation to the same address keeps later chains from masquerading the connection.
+                // A translation to the same address keeps later chains from masquerading the
+                // connection.
                 let _ = writeln!(
                     self.postrouting,
                     "{translated} {ip} daddr {} ct reply proto-src {} fib saddr type != local snat {ip} to {ip} saddr",
@@ -131,7 +133,8 @@ impl Chains {
             let _ = writeln!(self.prerouting, "{to_frontend} {others}{to_relay}");
         }
 
-        // While no daemon runs, any user can bind the relay's port. Only root's socket may answer the clients.
+        // While no daemon runs, any user can bind the relay's port. Only root's socket may answer
+        // the clients.
         let _ = writeln!(
             self.sent,
             "{ip} saddr {} {protocol} sport {} ct status dnat ct direction reply meta skuid != 0 drop",
@@ -140,7 +143,8 @@ impl Chains {
         );
         let _ = writeln!(self.output, "{to_frontend} goto frontend{number}");
 
-        // Direct connections to the relay's port are rejected, because they would bypass the choice of interfaces.
+        // Direct connections to the relay's port are rejected, because they would bypass the choice
+        // of interfaces.
         let condition = if forward.refuses {
             ""
         } else {
@@ -159,7 +163,8 @@ impl Chains {
     }
 }
 
-/// Returns the expression that matches packets to this address and port. `ip` is the name of the address family in nftables.
+/// Returns the expression that matches packets to this address and port. `ip` is the name of the
+/// address family in nftables.
 fn match_destination(address: &SocketAddr, protocol: Protocol, ip: &str) -> String {
     format!(
         "{ip} daddr {} {protocol} dport {}",
@@ -169,12 +174,12 @@ fn match_destination(address: &SocketAddr, protocol: Protocol, ip: &str) -> Stri
 }
 
 /// The table.
-pub const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]);
+pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
 
 /// Returns the script that replaces the rules.
 #[must_use]
-pub fn script(forwards: &[Forward]) -> String {
-    let mut chains = Chains::default();
+pub fn script(forwards: &[PortForward]) -> String {
+    let mut chains = ServiceChains::default();
     for (number, forward) in forwards.iter().enumerate() {
         chains.add(number, forward);
     }
@@ -187,13 +192,16 @@ pub fn script(forwards: &[Forward]) -> String {
     );
 
     let mark = "ct status dnat ct direction original jump priority_mark\n".to_owned();
-    let service = Text(SERVICE);
-    // The relay treats a client with one of this host's addresses as a local process, so drop such packets if they come from outside.
+    let service = MarkText(SERVICE);
+    // The relay treats a client with one of this host's addresses as a local process, so drop such
+    // packets if they come from outside.
     let borrowed = format!("meta priority {service} iifname != \"lo\" fib saddr type local drop\n");
-    // IP_FREEBIND lets any user send from the IPv6 address of a container, so allow only root to use a foreign source address.
+    // IP_FREEBIND lets any user send from the IPv6 address of a container, so allow only root to
+    // use a foreign source address.
     let forged = format!("meta priority {service} meta skuid != 0 fib saddr type != local drop\n");
 
-    // The first chain that translates a connection decides. These run just before those of iptables and `weave expose`.
+    // The first chain that translates a connection decides. These run just before those of iptables
+    // and `weave expose`.
     let input = format!("{mark}{borrowed}{}", chains.input);
     let sent = format!("{mark}{forged}{}", chains.sent);
     for (name, kind, hook, priority, rules) in [

@@ -1,4 +1,5 @@
-//! The xfrm device, at which the decrypted packets of all tunnels with a slot arrive. Nothing is sent through it.
+//! The xfrm device, at which the decrypted packets of all tunnels with a slot arrive. Nothing is
+//! sent through it.
 
 use netlink_packet_route::link::InfoKind;
 use rtnetlink::{LinkMessageBuilder, LinkXfrm};

@@ -1,4 +1,5 @@
-//! weave's states and policies, and their form in the kernel, from which a new daemon reads them back.
+//! weave's states and policies, and their form in the kernel, from which a new daemon reads them
+//! back.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,7 +20,7 @@ pub enum Direction {
 
 /// Identity of a state (security association).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct State {
+pub struct EspState {
     /// Whether the state decrypts inbound or encrypts outbound packets.
     pub direction: Direction,
     /// Address of this host.
@@ -28,8 +29,8 @@ pub struct State {
     pub remote: SocketAddr,
     /// Slot of the tunnel.
     pub slot: u16,
-    /// Short ID with which an inbound state labels its packets, and hands them to the [`super::device`]. Without one, they
-    /// enter the host's stack.
+    /// Short ID with which an inbound state labels its packets, and hands them to the
+    /// [`super::device`]. Without one, they enter the host's stack.
     pub short_id: Option<u16>,
     /// UDP ports of this host and of the peer, if ESP uses NAT-T (RFC 3948).
     pub ports: Option<[u16; 2]>,
@@ -37,9 +38,9 @@ pub struct State {
     pub spi: u32,
 }
 
-impl State {
-    /// Describes a state in transport mode, or in mode BEET, which is the same on the wire. It has sequence numbers of 64
-    /// bits, and no lifetime: traffic must continue while no daemon runs.
+impl EspState {
+    /// Describes a state in transport mode, or in mode BEET, which is the same on the wire. It has
+    /// sequence numbers of 64 bits, and no lifetime: traffic must continue while no daemon runs.
     pub(super) fn info(self) -> UserSaInfo {
         let [local, remote] = [self.local, self.remote.ip()].map(|ip| Address::from_ip(&ip));
         let (saddr, daddr) = match self.direction {
@@ -47,8 +48,8 @@ impl State {
             Direction::Out => (local, remote),
         };
 
-        // In mode BEET, decrypted packets get the addresses of the selector. Their destination is 0.0.0.0, so the stack
-        // silently drops them if the device or its program is missing.
+        // In mode BEET, decrypted packets get the addresses of the selector. Their destination is
+        // 0.0.0.0, so the stack silently drops them if the device or its program is missing.
         let address = self
             .short_id
             .map_or(self.remote.ip(), |id| label(id).into());
@@ -113,21 +114,22 @@ impl Direction {
     }
 }
 
-/// Policy that requires ESP for VXLAN from or to an address. Without a matching state, the kernel drops such packets.
+/// Policy that requires ESP for VXLAN from or to an address. Without a matching state, the kernel
+/// drops such packets.
 ///
-/// A policy depends neither on a packet mark nor on the local address: other programs' firewall rules and routes can
-/// change both, and a packet that matches no policy is not encrypted.
+/// A policy depends neither on a packet mark nor on the local address: other programs' firewall
+/// rules and routes can change both, and a packet that matches no policy is not encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Policy {
+pub struct EspPolicy {
     /// Address of the peer, with the UDP port of VXLAN.
     pub remote: SocketAddr,
     /// Packets to which the policy applies.
-    pub packets: Packets,
+    pub packets: PolicyScope,
 }
 
-/// Packets to which a [`Policy`] applies.
+/// Packets to which a [`EspPolicy`] applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Packets {
+pub enum PolicyScope {
     /// Those that are sent in a lane of a slot. Slot 0 gets all that no other slot takes.
     Out { slot: u16, lane: u16 },
     /// Those that are sent in no tunnel; they are blocked.
@@ -136,7 +138,7 @@ pub enum Packets {
     In,
 }
 
-impl Policy {
+impl EspPolicy {
     pub(super) fn info(self) -> UserPolicyInfo {
         let mut info = UserPolicyInfo {
             selector: selector(Direction::Out, self.remote),
@@ -146,23 +148,24 @@ impl Policy {
 
         // The lowest priority value wins.
         match self.packets {
-            Packets::Out { slot: 0, lane } => {
+            PolicyScope::Out { slot: 0, lane } => {
                 info.selector.sport = lane;
                 info.selector.sport_mask = LANES - 1;
                 info.priority = 1;
             }
-            Packets::Out { slot, lane } => {
+            PolicyScope::Out { slot, lane } => {
                 info.selector.sport = source_port(slot, lane);
                 info.selector.sport_mask = u16::MAX;
             }
-            Packets::Stray => {
-                // Lower source ports are left to sleeve, whose peer may listen on the number of this host's VXLAN port.
+            PolicyScope::Stray => {
+                // Lower source ports are left to sleeve, whose peer may listen on the number of
+                // this host's VXLAN port.
                 info.selector.sport = SOURCE_PORTS.0;
                 info.selector.sport_mask = SOURCE_PORTS.0;
                 info.action = XFRM_POLICY_BLOCK;
                 info.priority = 2;
             }
-            Packets::In => {
+            PolicyScope::In => {
                 info.direction = XFRM_POLICY_IN;
                 info.selector = selector(Direction::In, self.remote);
             }
@@ -175,9 +178,9 @@ impl Policy {
     pub(super) fn from_info(info: &UserPolicyInfo) -> Self {
         let (direction, remote) = parse_selector(&info.selector);
         let packets = match direction {
-            Direction::In => Packets::In,
-            Direction::Out if info.action == XFRM_POLICY_BLOCK => Packets::Stray,
-            Direction::Out => Packets::Out {
+            Direction::In => PolicyScope::In,
+            Direction::Out if info.action == XFRM_POLICY_BLOCK => PolicyScope::Stray,
+            Direction::Out => PolicyScope::Out {
                 slot: slot_of(info.selector.sport),
                 lane: info.selector.sport % LANES,
             },
@@ -242,7 +245,7 @@ mod tests {
                 (Direction::Out, 1, None),
             ] {
                 let ports = [6783, 41_000];
-                let state = State {
+                let state = EspState {
                     direction,
                     local,
                     remote,
@@ -252,12 +255,16 @@ mod tests {
                     spi: 256,
                 };
                 assert_eq!(
-                    State::from_info(&state.info(), Some(direction.orient(ports))),
+                    EspState::from_info(&state.info(), Some(direction.orient(ports))),
                     state
                 );
-                for packets in [Packets::In, Packets::Stray, Packets::Out { slot, lane: 3 }] {
-                    let policy = Policy { remote, packets };
-                    assert_eq!(Policy::from_info(&policy.info()), policy);
+                for packets in [
+                    PolicyScope::In,
+                    PolicyScope::Stray,
+                    PolicyScope::Out { slot, lane: 3 },
+                ] {
+                    let policy = EspPolicy { remote, packets };
+                    assert_eq!(EspPolicy::from_info(&policy.info()), policy);
                 }
             }
         }

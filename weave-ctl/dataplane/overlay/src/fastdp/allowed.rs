@@ -4,44 +4,45 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weave_common::allowed::{Entry, Key};
+use weave_common::allowed::{AllowedEntry, AllowedKey};
 use weave_common::host_ip;
 use weave_types::address::IpNetwork;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
-use crate::forwarding::Tables;
+use crate::forwarding::ForwardingTables;
 
 /// Entry of each prefix, which is a key and a length in bits.
-pub(super) type Prefixes = BTreeMap<(Key, u32), Entry>;
+pub(super) type Prefixes = BTreeMap<(AllowedKey, u32), AllowedEntry>;
 
 /// Input from which the entries follow.
 #[derive(Default)]
-pub(super) struct Allowed {
+pub(super) struct AllowedMapInput {
     /// `None` without host keys, and while the map has to stay as an earlier daemon has left it.
     addresses: Option<Arc<AllowedAddresses>>,
     own_name: Option<PeerName>,
-    /// Last known short ID of each host. It outlasts the host's place in the topology, as its next hop does.
+    /// Last known short ID of each host. It outlasts the host's place in the topology, as its next
+    /// hop does.
     short_ids: BTreeMap<PeerName, u16>,
     /// Whether the map has the entries.
     pub(super) is_written: bool,
 }
 
-fn key(space: u32, prefix: IpNetwork) -> (Key, u32) {
+fn key(space: u32, prefix: IpNetwork) -> (AllowedKey, u32) {
     let address_bits = if prefix.is_ipv4() { 32 } else { 128 };
-    let bits = Key::BITS - address_bits + u32::from(prefix.prefix());
-    (Key::new(space, host_ip(prefix.ip())), bits)
+    let bits = AllowedKey::BITS - address_bits + u32::from(prefix.prefix());
+    (AllowedKey::new(space, host_ip(prefix.ip())), bits)
 }
 
-impl Allowed {
+impl AllowedMapInput {
     /// Takes the short IDs from the entries of an earlier daemon.
     pub(super) fn adopt(prefixes: &Prefixes) -> Self {
         let short_ids = prefixes
             .values()
-            .filter(|entry| entry.value & Entry::HOST != 0)
+            .filter(|entry| entry.value & AllowedEntry::HOST != 0)
             .filter_map(|entry| {
                 let name = PeerName::from_bytes(&entry.name)?;
-                Some((name, entry.value & Entry::SHORT_ID))
+                Some((name, entry.value & AllowedEntry::SHORT_ID))
             })
             .collect();
 
@@ -56,8 +57,9 @@ impl Allowed {
         self.addresses = addresses;
     }
 
-    /// Takes the short IDs from the topology. A host that has left the topology keeps its ID until another host uses it.
-    pub(super) fn set_hosts(&mut self, tables: &Tables) {
+    /// Takes the short IDs from the topology. A host that has left the topology keeps its ID until
+    /// another host uses it.
+    pub(super) fn set_hosts(&mut self, tables: &ForwardingTables) {
         let mut by_id = BTreeMap::new();
         let vanished = self
             .short_ids
@@ -73,52 +75,53 @@ impl Allowed {
         self.own_name = tables.own_name;
     }
 
-    /// Returns the entries; `None` if there is nothing to check against. Hosts without a short ID have none.
+    /// Returns the entries; `None` if there is nothing to check against. Hosts without a short ID
+    /// have none.
     pub(super) fn prefixes(&self) -> Option<Prefixes> {
         let addresses = self.addresses.as_deref()?;
         let mut prefixes = Prefixes::new();
 
         for (space, list) in [
-            (Key::GRANTS, &addresses.grants),
-            (Key::HIDDEN, &addresses.hidden),
+            (AllowedKey::GRANTS, &addresses.grants),
+            (AllowedKey::HIDDEN, &addresses.hidden),
         ] {
             for (host, prefix) in list {
                 let Some(entry) = self.host_entry(*host, 0) else {
                     continue;
                 };
 
-                let id = u32::from(entry.value & Entry::SHORT_ID);
+                let id = u32::from(entry.value & AllowedEntry::SHORT_ID);
                 prefixes.insert(key(space | id, *prefix), entry);
-                let is_other_grantee = space == Key::GRANTS && Some(*host) != self.own_name;
+                let is_other_grantee = space == AllowedKey::GRANTS && Some(*host) != self.own_name;
                 if is_other_grantee && addresses.owner(prefix.ip()).is_none() {
-                    prefixes.insert(key(Key::HOLDERS, *prefix), entry);
+                    prefixes.insert(key(AllowedKey::HOLDERS, *prefix), entry);
                 }
             }
         }
 
         for (prefix, owner) in &addresses.owners {
-            let entry = self.host_entry(*owner, Entry::OWNER);
-            prefixes.extend(entry.map(|entry| (key(Key::HOLDERS, *prefix), entry)));
+            let entry = self.host_entry(*owner, AllowedEntry::OWNER);
+            prefixes.extend(entry.map(|entry| (key(AllowedKey::HOLDERS, *prefix), entry)));
         }
 
         for address in addresses.broadcasts.iter().copied().map(IpAddr::V4) {
             // In a wider subnet, a container may have the same address.
             let owner = addresses.owner(address);
             let mut entry = owner
-                .and_then(|owner| self.host_entry(owner, Entry::OWNER))
+                .and_then(|owner| self.host_entry(owner, AllowedEntry::OWNER))
                 .unwrap_or_default();
-            entry.value |= Entry::BROADCAST;
-            prefixes.insert(key(Key::HOLDERS, address.into()), entry);
+            entry.value |= AllowedEntry::BROADCAST;
+            prefixes.insert(key(AllowedKey::HOLDERS, address.into()), entry);
         }
 
         Some(prefixes)
     }
 
     /// Returns the entry that refers to a host; `None` if the host has no short ID.
-    fn host_entry(&self, host: PeerName, flags: u16) -> Option<Entry> {
-        Some(Entry {
+    fn host_entry(&self, host: PeerName, flags: u16) -> Option<AllowedEntry> {
+        Some(AllowedEntry {
             name: host.to_bytes(),
-            value: Entry::HOST | flags | self.short_ids.get(&host)?,
+            value: AllowedEntry::HOST | flags | self.short_ids.get(&host)?,
         })
     }
 }

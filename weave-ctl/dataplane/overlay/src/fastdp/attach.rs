@@ -1,7 +1,9 @@
-//! Attachment of the tc programs to network interfaces: TCX links if the kernel supports them (since Linux
-//! 6.6, commit e420bed02507), else clsact filters. Both outlive the daemon, and are replaced atomically.
+//! Attachment of the tc programs to network interfaces: TCX links if the kernel supports them
+//! (since Linux 6.6, commit e420bed02507), else clsact filters. Both outlive the daemon, and are
+//! replaced atomically.
 //!
-//! `Hook` lists the positions at which a program can run, each with its program, direction and priority. TCX links are pinned in the BPF directory, where the next daemon finds them.
+//! `Hook` lists the positions at which a program can run, each with its program, direction and
+//! priority. TCX links are pinned in the BPF directory, where the next daemon finds them.
 
 use std::fs;
 use std::io;
@@ -18,15 +20,16 @@ use super::netkit;
 
 /// Method by which tc programs are attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum AttachMode {
     /// Pinned TCX links.
     Tcx,
     /// Filters of the clsact qdisc.
     Clsact,
 }
 
-impl Mode {
-    /// Returns the mode to try first. Tests set `WEAVE_ATTACH=clsact` to run the method of old kernels on a new one.
+impl AttachMode {
+    /// Returns the mode to try first. Tests set `WEAVE_ATTACH=clsact` to run the method of old
+    /// kernels on a new one.
     #[must_use]
     pub(crate) fn preferred() -> Self {
         #[cfg(feature = "testing")]
@@ -37,7 +40,7 @@ impl Mode {
     }
 }
 
-impl std::fmt::Display for Mode {
+impl std::fmt::Display for AttachMode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Tcx => "tcx",
@@ -53,13 +56,16 @@ pub enum Hook {
     Port,
     /// Container's end of a netkit pair, in addition to [`Hook::Port`].
     Netkit,
-    /// Port of a container: frames from the bridge. Always a clsact filter, which is quick to attach.
+    /// Port of a container: frames from the bridge. Always a clsact filter, which is quick to
+    /// attach.
     ToPort,
-    /// Secondary port of a container, for counting: frames into the container. Always a clsact filter.
+    /// Secondary port of a container, for counting: frames into the container. Always a clsact
+    /// filter.
     CountIn,
     /// The same for frames out of the container.
     CountOut,
-    /// Docker's bridge for a named network: frames to the host's stack. Always a clsact filter, like the next two.
+    /// Docker's bridge for a named network: frames to the host's stack. Always a clsact filter,
+    /// like the next two.
     Gate,
     /// The same bridge: frames from the host's stack.
     FromGateway,
@@ -128,7 +134,8 @@ impl Hook {
         }
     }
 
-    /// Returns whether the program handles frames that leave by the interface, or frames that arrive.
+    /// Returns whether the program handles frames that leave by the interface, or frames that
+    /// arrive.
     #[must_use]
     pub fn direction(self) -> TcDirection {
         match self {
@@ -145,8 +152,8 @@ impl Hook {
         }
     }
 
-    /// Returns the priority of the clsact filter. The filters of network policy run after that of the fast path, which
-    /// checks the policy itself for the frames that it redirects.
+    /// Returns the priority of the clsact filter. The filters of network policy run after that of
+    /// the fast path, which checks the policy itself for the frames that it redirects.
     #[must_use]
     pub fn priority(self) -> u16 {
         PRIORITY
@@ -198,16 +205,16 @@ pub(crate) fn link_pin(bpf_dir: &Path, hook: Hook, ifindex: u32) -> PathBuf {
     links_dir(bpf_dir).join(format!("{name}-{ifindex}"))
 }
 
-/// Attaches a program to an interface, or replaces the program of an earlier daemon. Tries `mode` first, and
-/// returns the mode that worked.
+/// Attaches a program to an interface, or replaces the program of an earlier daemon. Tries `mode`
+/// first, and returns the mode that worked.
 pub(crate) fn attach(
     program: &mut SchedClassifier,
     bpf_dir: &Path,
     hook: Hook,
     interface: &str,
     ifindex: u32,
-    mode: Mode,
-) -> Result<Mode, AttachError> {
+    mode: AttachMode,
+) -> Result<AttachMode, AttachError> {
     let failed = |error| AttachError::new(hook, interface, error);
 
     if hook == Hook::Netkit {
@@ -217,9 +224,9 @@ pub(crate) fn attach(
             .map_err(failed);
     }
 
-    if mode == Mode::Tcx {
+    if mode == AttachMode::Tcx {
         match attach_tcx(program, &link_pin(bpf_dir, hook, ifindex), hook, interface) {
-            Ok(()) => return Ok(Mode::Tcx),
+            Ok(()) => return Ok(AttachMode::Tcx),
             Err(error) if is_unsupported(&error) => {
                 tracing::info!("this kernel has no TCX (needs Linux 6.6): attaching to clsact");
             }
@@ -228,11 +235,12 @@ pub(crate) fn attach(
     }
 
     attach_clsact(program, hook, interface).map_err(failed)?;
-    Ok(Mode::Clsact)
+    Ok(AttachMode::Clsact)
 }
 
-/// Attaches a program to a new interface with a clsact filter, which [`attach`] and [`remove_filter_of`] replace by a TCX
-/// link later. The kernel takes about 20 ms to create a link, during which it changes no other interface.
+/// Attaches a program to a new interface with a clsact filter, which [`attach`] and
+/// [`remove_filter_of`] replace by a TCX link later. The kernel takes about 20 ms to create a link,
+/// during which it changes no other interface.
 pub(crate) fn attach_filter(
     program: &mut SchedClassifier,
     hook: Hook,
@@ -242,8 +250,8 @@ pub(crate) fn attach_filter(
         .map_err(|error| AttachError::new(hook, interface, error))
 }
 
-/// Returns whether an error means that the kernel has no TCX. Before Linux 6.6, BPF_LINK_CREATE returns
-/// EINVAL for the unknown attach type.
+/// Returns whether an error means that the kernel has no TCX. Before Linux 6.6, BPF_LINK_CREATE
+/// returns EINVAL for the unknown attach type.
 fn is_unsupported(error: &anyhow::Error) -> bool {
     super::loader::is_caused_by(error.as_ref(), libc::EINVAL)
 }
@@ -279,8 +287,8 @@ fn attach_tcx(
         Err(error) => return Err(error.into()),
     }
 
-    // On containers' interfaces and on devices of weave, the program must run before others. On the underlay
-    // the program runs last, behind firewalls and load balancers.
+    // On containers' interfaces and on devices of weave, the program must run before others. On the
+    // underlay the program runs last, behind firewalls and load balancers.
     let order = if hook == Hook::Underlay {
         LinkOrder::last()
     } else {
@@ -364,8 +372,8 @@ pub(crate) fn remove_filter_of(hook: Hook, interface: &str) {
     ));
 }
 
-/// Returns whether the program is attached to an interface by a link, or `None` if the kernel does not
-/// support the query.
+/// Returns whether the program is attached to an interface by a link, or `None` if the kernel does
+/// not support the query.
 #[must_use]
 pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
     // Length to which the kernel truncates a program's name.
@@ -381,16 +389,17 @@ pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
     Some(programs.iter().any(|program| program.name() == wanted))
 }
 
-/// Removes the clsact filters from a container's interface or an underlay interface, if there are any. The
-/// qdisc stays, because other filters may use it.
+/// Removes the clsact filters from a container's interface or an underlay interface, if there are
+/// any. The qdisc stays, because other filters may use it.
 pub fn remove_filter(interface: &str) {
-    // This also removes the filters of `Hook::Port` and `Hook::ToPort`, which have the same directions and priority.
+    // This also removes the filters of `Hook::Port` and `Hook::ToPort`, which have the same
+    // directions and priority.
     remove_filter_of(Hook::Underlay, interface);
     remove_filter_of(Hook::Guard, interface);
 }
 
-/// Removes the pinned links of interfaces that no longer exist. `alive` returns whether an interface index
-/// exists.
+/// Removes the pinned links of interfaces that no longer exist. `alive` returns whether an
+/// interface index exists.
 pub(crate) fn remove_stale_pins(bpf_dir: &Path, alive: impl Fn(u32) -> bool) {
     for pin in stale_pins(bpf_dir, alive) {
         tracing::debug!(pin = %pin.display(), "removing the BPF link of a deleted interface");

@@ -1,6 +1,8 @@
 //! Fast path of this host: attached BPF programs and their maps.
 //!
-//! `Datapath` owns the loaded BPF object. It tracks which programs are attached to which interfaces, and holds the configuration that they read. The submodules add its methods for container ports, underlay interfaces, gateways and multicast.
+//! `Datapath` owns the loaded BPF object. It tracks which programs are attached to which
+//! interfaces, and holds the configuration that they read. The submodules add its methods for
+//! container ports, underlay interfaces, gateways and multicast.
 
 mod backend;
 mod gateways;
@@ -18,18 +20,20 @@ use std::time::Duration;
 use aya::Ebpf;
 use aya::programs::SchedClassifier;
 use weave_common::networks::NetworkId;
-use weave_common::{Config, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, Source, Span, host_ip};
+use weave_common::{
+    Config, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, PortSources, Span, host_ip,
+};
 use weave_linux::xfrm;
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 
-use super::allowed::Allowed;
-use super::attach::{self, AttachError, Hook, Mode};
+use super::allowed::AllowedMapInput;
+use super::attach::{self, AttachError, AttachMode, Hook};
 use super::frame_log::FrameLog;
 use super::loader::{self, HostNat, LoadError};
-use super::maps::{Maps, MapsError};
+use super::maps::{FastPathMaps, MapsError};
 use super::networks::Subnets;
-use super::repairs::Repairs;
+use super::repairs::RepairStatistics;
 use super::xdp;
 
 /// Error of the fast path.
@@ -51,7 +55,7 @@ pub enum DatapathError {
 
 /// Underlay interface to which the program is attached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Underlay {
+pub struct AttachedUnderlay {
     /// Name of the interface.
     pub name: String,
     /// MTU in bytes.
@@ -67,13 +71,14 @@ pub struct Datapath {
     bpf_dir: PathBuf,
     ebpf: Ebpf,
     frame_log: Option<FrameLog>,
-    maps: Maps,
-    allowed: Allowed,
-    mode: Mode,
+    maps: FastPathMaps,
+    allowed: AllowedMapInput,
+    mode: AttachMode,
     xdp: xdp::XdpPolicy,
     config: Config,
     ports: BTreeMap<u32, String>,
-    /// Ports whose program is attached with a filter until [`Datapath::link_next_port`] creates a TCX link.
+    /// Ports whose program is attached with a filter until [`Datapath::link_next_port`] creates a
+    /// TCX link.
     unlinked: BTreeSet<u32>,
     /// Ports that also have [`Hook::Netkit`].
     netkits: BTreeSet<u32>,
@@ -83,15 +88,16 @@ pub struct Datapath {
     has_listeners: bool,
     /// Whether ports were added since the last call of [`Datapath::link_next_port`].
     has_new_ports: bool,
-    underlays: BTreeMap<u32, Underlay>,
+    underlays: BTreeMap<u32, AttachedUnderlay>,
     vxlans: BTreeMap<u16, u32>,
     sleeve: Option<(String, u32)>,
     /// Interface index of the xfrm device, once it has [`Hook::Esp`].
     esp: Option<u32>,
-    repairs: Repairs,
+    repairs: RepairStatistics,
     /// Whether the programs forward frames; see [`Datapath::without_forwarding`].
     forwards: bool,
-    /// Whether flows begin on the bridge, and every port needs [`Hook::ToPort`] to see which of them may leave it.
+    /// Whether flows begin on the bridge, and every port needs [`Hook::ToPort`] to see which of
+    /// them may leave it.
     host_nat: HostNat,
 }
 
@@ -99,7 +105,8 @@ impl Datapath {
     /// Loads programs and maps. The contents of an earlier daemon's maps are adopted.
     ///
     /// # Errors
-    /// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
+    /// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below
+    /// `bpf_dir`.
     pub fn load(
         bpf_dir: &Path,
         wanted: xdp::XdpPolicy,
@@ -107,7 +114,7 @@ impl Datapath {
         max_containers: u32,
     ) -> Result<Self, DatapathError> {
         let loaded = loader::load(bpf_dir, host_nat, max_containers)?;
-        let maps = Maps::open(bpf_dir)?;
+        let maps = FastPathMaps::open(bpf_dir)?;
 
         // The TAP of an earlier daemon was removed with that daemon.
         let config = Config {
@@ -120,9 +127,9 @@ impl Datapath {
             bpf_dir: bpf_dir.to_owned(),
             ebpf: loaded.ebpf,
             frame_log: None,
-            allowed: Allowed::adopt(maps.allowed()),
+            allowed: AllowedMapInput::adopt(maps.allowed()),
             maps,
-            mode: Mode::preferred(),
+            mode: AttachMode::preferred(),
             xdp: wanted,
             config,
             ports: BTreeMap::new(),
@@ -135,14 +142,14 @@ impl Datapath {
             vxlans: BTreeMap::new(),
             sleeve: None,
             esp: None,
-            repairs: Repairs::default(),
+            repairs: RepairStatistics::default(),
             forwards: true,
             host_nat,
         })
     }
 
-    /// Leaves the forwarding to Open vSwitch or sleeve. The programs still check the frames of containers, and keep
-    /// unencrypted VXLAN from leaving.
+    /// Leaves the forwarding to Open vSwitch or sleeve. The programs still check the frames of
+    /// containers, and keep unencrypted VXLAN from leaving.
     ///
     /// # Errors
     /// If the configuration cannot be written to its BPF map.
@@ -154,8 +161,8 @@ impl Datapath {
         Ok(self)
     }
 
-    /// Forwards the log messages of the BPF programs to `tracing`, if the programs write any. Must be called in a
-    /// tokio runtime.
+    /// Forwards the log messages of the BPF programs to `tracing`, if the programs write any. Must
+    /// be called in a tokio runtime.
     ///
     /// # Errors
     ///
@@ -165,8 +172,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns the clock for the age of MAC addresses as stored in the maps, in seconds. A new daemon
-    /// continues from there.
+    /// Returns the clock for the age of MAC addresses as stored in the maps, in seconds. A new
+    /// daemon continues from there.
     #[must_use]
     pub fn clock_s(&self) -> u32 {
         self.config.clock_s
@@ -179,7 +186,8 @@ impl Datapath {
     /// Attaches the program of a hook, for example again after another process has detached it.
     ///
     /// # Errors
-    /// If the kernel refuses to load or attach a program, for example because the interface is gone.
+    /// If the kernel refuses to load or attach a program, for example because the interface is
+    /// gone.
     pub fn attach(&mut self, hook: Hook, name: &str, ifindex: u32) -> Result<(), DatapathError> {
         if hook == Hook::ToPort {
             return Ok(attach::attach_filter(self.program(hook)?, hook, name)?);
@@ -191,7 +199,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Sets the prefixes of the networks, and the interface index of the bridge, which gets their MLD reports.
+    /// Sets the prefixes of the networks, and the interface index of the bridge, which gets their
+    /// MLD reports.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be updated.
@@ -213,7 +222,8 @@ impl Datapath {
         Ok(self.maps.set_memberships(ifindex, wanted)?)
     }
 
-    /// Sets the addresses that each host may use; `None` without host keys. Until the first call, those of an earlier daemon hold.
+    /// Sets the addresses that each host may use; `None` without host keys. Until the first call,
+    /// those of an earlier daemon hold.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be updated. Frames are checked all the same.
@@ -241,7 +251,7 @@ impl Datapath {
 
     /// Returns the maps, for reading.
     #[must_use]
-    pub fn maps(&self) -> &Maps {
+    pub fn maps(&self) -> &FastPathMaps {
         &self.maps
     }
 
@@ -276,8 +286,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns all expected attachments: hook, name and index of the interface. New ports are missing until they have a
-    /// link.
+    /// Returns all expected attachments: hook, name and index of the interface. New ports are
+    /// missing until they have a link.
     #[must_use]
     pub fn hooks(&self) -> Vec<(Hook, String, u32)> {
         let mut hooks = Vec::new();
@@ -327,8 +337,8 @@ impl Datapath {
         hooks
     }
 
-    /// Restores missing pins of maps, so that the next daemon finds the maps. Returns the number of restored
-    /// pins.
+    /// Restores missing pins of maps, so that the next daemon finds the maps. Returns the number of
+    /// restored pins.
     ///
     /// # Errors
     /// If a map cannot be pinned.
@@ -398,8 +408,8 @@ impl Datapath {
         self.write_config()
     }
 
-    /// Removes MAC addresses not seen for [`MacEntry::MAX_AGE_S`], except those of local containers'
-    /// interfaces. Returns their number.
+    /// Removes MAC addresses not seen for [`MacEntry::MAX_AGE_S`], except those of local
+    /// containers' interfaces. Returns their number.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
@@ -430,8 +440,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Repairs entries of the maps that another process has changed, if a check is due. The statistics are in
-    /// [`Datapath::repairs`].
+    /// Repairs entries of the maps that another process has changed, if a check is due. The
+    /// statistics are in [`Datapath::repairs`].
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
@@ -448,13 +458,13 @@ impl Datapath {
 
     /// Returns the statistics of repaired map entries.
     #[must_use]
-    pub fn repairs(&self) -> &Repairs {
+    pub fn repairs(&self) -> &RepairStatistics {
         &self.repairs
     }
 
     /// Returns the method by which programs are attached.
     #[must_use]
-    pub fn mode(&self) -> Mode {
+    pub fn mode(&self) -> AttachMode {
         self.mode
     }
 
@@ -476,12 +486,17 @@ pub fn vxlan_name(port: u16) -> String {
     format!("vxlan-{port}")
 }
 
-/// Converts the addresses of a container, and the further ranges that it may use, to the format of the BPF programs.
+/// Converts the addresses of a container, and the further ranges that it may use, to the format of
+/// the BPF programs.
 #[must_use]
-pub fn source(mac: [u8; 6], addresses: &[IpAddr], further: &[RangeInclusive<IpAddr>]) -> Source {
-    let mut source = Source {
+pub fn source(
+    mac: [u8; 6],
+    addresses: &[IpAddr],
+    further: &[RangeInclusive<IpAddr>],
+) -> PortSources {
+    let mut source = PortSources {
         mac,
-        ..Source::default()
+        ..PortSources::default()
     };
 
     let own = addresses
@@ -507,7 +522,7 @@ pub fn source(mac: [u8; 6], addresses: &[IpAddr], further: &[RangeInclusive<IpAd
     source
 }
 
-/// Divides a range of IPv6 addresses into at most three entries of [`Source::ipv6`].
+/// Divides a range of IPv6 addresses into at most three entries of [`PortSources::ipv6`].
 fn halves(first: u128, last: u128) -> Vec<[Span<u64>; 2]> {
     let [(high, low), (last_high, last_low)] =
         [first, last].map(|bits| ((bits >> 64) as u64, bits as u64));
@@ -526,8 +541,8 @@ fn halves(first: u128, last: u128) -> Vec<[Span<u64>; 2]> {
     between.into_iter().chain(ends).collect()
 }
 
-/// Adds an entry to a list with `count` entries. A container's own addresses always fit; a further range that does not
-/// stays forbidden.
+/// Adds an entry to a list with `count` entries. A container's own addresses always fit; a further
+/// range that does not stays forbidden.
 fn add<T>(list: &mut [T], count: &mut u8, addr: T) {
     if let Some(slot) = list.get_mut(usize::from(*count)) {
         *slot = addr;
@@ -535,7 +550,8 @@ fn add<T>(list: &mut [T], count: &mut u8, addr: T) {
     }
 }
 
-/// Returns the link-local IPv6 address that an interface gets from its Ethernet address (RFC 4291, appendix A).
+/// Returns the link-local IPv6 address that an interface gets from its Ethernet address (RFC 4291,
+/// appendix A).
 #[must_use]
 pub fn link_local([a, b, c, d, e, f]: [u8; 6]) -> Ipv6Addr {
     let words = [[a ^ 2, b], [c, 0xff], [0xfe, d], [e, f]].map(u16::from_be_bytes);

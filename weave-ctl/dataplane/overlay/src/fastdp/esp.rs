@@ -13,8 +13,8 @@ const _: () = assert!(LANES == weave_common::esp::LANES as usize);
 /// Time for which closed tunnels remain, for packets that are still on their way.
 pub const GRACE: Duration = Duration::from_secs(10);
 
-/// Derives the key by HKDF-SHA256: 32 bytes for AES, then 4 bytes of salt. `receiver` is the peer that decrypts.
-/// `None` would mean that the library refuses this length.
+/// Derives the key by HKDF-SHA256: 32 bytes for AES, then 4 bytes of salt. `receiver` is the peer
+/// that decrypts. `None` would mean that the library refuses this length.
 #[must_use]
 pub fn derive_key(
     parameters: &KeyParameters,
@@ -40,7 +40,8 @@ pub fn derive_key(
     Some(key)
 }
 
-/// Returns nonce and SPI of each lane in which a weave peer receives. `None` as with [`derive_key`].
+/// Returns nonce and SPI of each lane in which a weave peer receives. `None` as with
+/// [`derive_key`].
 #[must_use]
 pub fn lane_parameters(
     secret: &SessionKey,
@@ -73,7 +74,8 @@ fn key_parameters(protocol: u8, lane: u8, spi: u32) -> KeyParameters {
     KeyParameters { nonce, spi }
 }
 
-/// Number of packets after which a key is replaced: a quarter of the range of the 32 bits that ESP transmits of a sequence number.
+/// Number of packets after which a key is replaced: a quarter of the range of the 32 bits that ESP
+/// transmits of a sequence number.
 pub const MAX_PACKETS_PER_KEY: u64 = 1 << 30;
 
 #[cfg(test)]

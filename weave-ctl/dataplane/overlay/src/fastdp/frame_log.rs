@@ -1,5 +1,5 @@
-//! Log messages of the BPF programs: dropped and relayed frames, with the reason. Only the debug build of
-//! the programs writes these messages.
+//! Log messages of the BPF programs: dropped and relayed frames, with the reason. Only the debug
+//! build of the programs writes these messages.
 
 use std::io;
 
@@ -20,7 +20,7 @@ impl FrameLog {
     ///
     /// Returns an error if the messages cannot be read.
     pub fn start(ebpf: &mut Ebpf) -> anyhow::Result<Option<Self>> {
-        let logger = match EbpfLogger::init_with_logger(ebpf, Tracing) {
+        let logger = match EbpfLogger::init_with_logger(ebpf, TracingAdapter) {
             Err(aya_log::Error::MapNotFound) => return Ok(None),
             logger => logger?,
         };
@@ -43,9 +43,9 @@ impl Drop for FrameLog {
 }
 
 /// Adapter from the `log` crate, which aya-log uses, to `tracing`.
-struct Tracing;
+struct TracingAdapter;
 
-impl Log for Tracing {
+impl Log for TracingAdapter {
     fn enabled(&self, _: &Metadata<'_>) -> bool {
         true
     }

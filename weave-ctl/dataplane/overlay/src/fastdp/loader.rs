@@ -1,6 +1,8 @@
 //! Loader of the BPF object. The maps are pinned, so that they outlive the daemon.
 //!
-//! A new daemon reuses the pinned maps if all of them have the expected layout, and otherwise starts with empty ones. Pins that belong to another version of the map format are removed once the new programs have loaded.
+//! A new daemon reuses the pinned maps if all of them have the expected layout, and otherwise
+//! starts with empty ones. Pins that belong to another version of the map format are removed once
+//! the new programs have loaded.
 
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
@@ -13,18 +15,21 @@ use aya::programs::{Program, ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use weave_common::allowed::{self, MAX_PREFIXES};
-use weave_common::multicast::{Listener, MAX_LISTENERS};
-use weave_common::networks::{Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
-use weave_common::{
-    Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS, MAX_SOURCES,
-    MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
+use weave_common::multicast::{GroupListenerKey, MAX_LISTENERS};
+use weave_common::networks::{
+    Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, NetworkId, NetworkMemberKey,
 };
-use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, File};
+use weave_common::{
+    AddressOwnerEntry, Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS,
+    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame,
+    VxlanSender,
+};
+use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, EmbeddedFile};
 
 use super::attach::Hook;
 use super::datapath::is_local;
 use super::maps::MapsError;
-use super::table::Hash;
+use super::table::BpfHashMap;
 use crate::aggregates;
 use crate::policy::{self, pins};
 
@@ -42,7 +47,7 @@ pub enum HostNat {
 pub enum LoadError {
     /// The program was built without the object.
     #[error(transparent)]
-    Object(#[from] weave_embedded::Missing),
+    Object(#[from] weave_embedded::MissingEmbeddedFile),
     /// The pin directory is not in a BPF file system.
     #[error(
         "{0} is not in a BPF file system: run `mount -t bpf bpf /sys/fs/bpf` (only if nothing is mounted there), or set WEAVE_BPF_DIR"
@@ -121,7 +126,8 @@ impl MapLayout {
         })
     }
 
-    /// Returns whether the map is sized by `--max-containers`, and the pinned one has another size than `entries`.
+    /// Returns whether the map is sized by `--max-containers`, and the pinned one has another size
+    /// than `entries`.
     fn needs_resize(&self, maps: &Path, entries: u32) -> bool {
         self.max_entries.is_none()
             && self
@@ -130,7 +136,8 @@ impl MapLayout {
     }
 }
 
-/// Number of entries in `MACS` and `OWNERS` per container. The entries of a stopped container stay for a while, and IPv6 addresses need their own.
+/// Number of entries in `MACS` and `OWNERS` per container. The entries of a stopped container stay
+/// for a while, and IPv6 addresses need their own.
 const ENTRIES_PER_CONTAINER: u32 = 2;
 
 const MAPS: [MapLayout; 22] = [
@@ -140,18 +147,18 @@ const MAPS: [MapLayout; 22] = [
     MapLayout::for_containers::<MacKey, MacEntry>("MACS"),
     MapLayout::of::<u32, NextHop>("PEERS", MAX_PEERS),
     MapLayout::of::<u32, FloodHops>("FLOODS", MAX_PEERS),
-    MapLayout::of::<Listener, u32>("LISTENERS", MAX_LISTENERS),
-    MapLayout::of::<Ipv6, Sender>("SENDERS", MAX_PEERS),
-    MapLayout::of::<u32, Source>("SOURCES", MAX_SOURCES),
-    MapLayout::of::<u32, Refusal>("REFUSED", MAX_SOURCES),
+    MapLayout::of::<GroupListenerKey, u32>("LISTENERS", MAX_LISTENERS),
+    MapLayout::of::<Ipv6, VxlanSender>("SENDERS", MAX_PEERS),
+    MapLayout::of::<u32, PortSources>("SOURCES", MAX_SOURCES),
+    MapLayout::of::<u32, RefusedFrame>("REFUSED", MAX_SOURCES),
     MapLayout::of::<u32, [[u8; 6]; 2]>("SUBSTITUTES", MAX_SOURCES),
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Key<Ipv6>, NetworkId>("SUBNETS", MAX_SUBNETS),
-    MapLayout::of::<Member, u32>("MEMBERS", MAX_MEMBERS),
+    MapLayout::of::<NetworkMemberKey, u32>("MEMBERS", MAX_MEMBERS),
     MapLayout::of::<NetworkId, Gateway>("GATEWAYS", MAX_GATEWAYS),
-    MapLayout::of::<Key<allowed::Key>, allowed::Entry>("ALLOWED", MAX_PREFIXES),
-    MapLayout::of::<u32, Refusal>("UNALLOWED", MAX_PEERS),
-    MapLayout::for_containers::<Ipv6, Owner>("OWNERS"),
+    MapLayout::of::<Key<allowed::AllowedKey>, allowed::AllowedEntry>("ALLOWED", MAX_PREFIXES),
+    MapLayout::of::<u32, RefusedFrame>("UNALLOWED", MAX_PEERS),
+    MapLayout::for_containers::<Ipv6, AddressOwnerEntry>("OWNERS"),
     MapLayout::of::<u32, Counters>("COUNTERS", 1),
     MapLayout::of::<u32, u32>("TRAFFIC", MAX_PEERS),
     MapLayout::of::<u32, NeighbourTraffic>("NEIGHBOURS", MAX_PEERS),
@@ -239,21 +246,26 @@ pub fn links_dir(bpf_dir: &Path) -> PathBuf {
 }
 
 /// Loaded BPF object.
-pub struct Loaded {
+pub struct LoadedObject {
     /// Verified programs, and maps.
     pub ebpf: Ebpf,
     /// The maps existed already and hold the state of an earlier daemon.
     pub adopted: bool,
 }
 
-/// Loads all programs and maps. Maps pinned below `bpf_dir` are reused if their layout matches. If debug messages
-/// are logged, the debug object is loaded, whose programs log the frames that they drop or relay.
+/// Loads all programs and maps. Maps pinned below `bpf_dir` are reused if their layout matches. If
+/// debug messages are logged, the debug object is loaded, whose programs log the frames that they
+/// drop or relay.
 ///
 /// # Errors
 /// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
-pub fn load(bpf_dir: &Path, host_nat: HostNat, max_containers: u32) -> Result<Loaded, LoadError> {
+pub fn load(
+    bpf_dir: &Path,
+    host_nat: HostNat,
+    max_containers: u32,
+) -> Result<LoadedObject, LoadError> {
     let entries = max_containers.saturating_mul(ENTRIES_PER_CONTAINER);
-    let earlier = Hash::open(bpf_dir, "MACS").ok();
+    let earlier = BpfHashMap::open(bpf_dir, "MACS").ok();
     let loaded = load_best_object(bpf_dir, host_nat, entries)?;
 
     if let Some(earlier) = earlier.filter(|earlier| loaded.adopted && earlier.capacity() != entries)
@@ -265,9 +277,10 @@ pub fn load(bpf_dir: &Path, host_nat: HostNat, max_containers: u32) -> Result<Lo
     Ok(loaded)
 }
 
-/// Fills a new `MACS` from one of another size, so that no frame is flooded. This host's addresses come first.
-fn copy_macs(earlier: &Hash<MacKey, MacEntry>, bpf_dir: &Path) -> Result<(), MapsError> {
-    let mut macs = Hash::open(bpf_dir, "MACS")?;
+/// Fills a new `MACS` from one of another size, so that no frame is flooded. This host's addresses
+/// come first.
+fn copy_macs(earlier: &BpfHashMap<MacKey, MacEntry>, bpf_dir: &Path) -> Result<(), MapsError> {
+    let mut macs = BpfHashMap::open(bpf_dir, "MACS")?;
     let mut entries = earlier.entries()?;
     entries.sort_by_key(|(_, entry)| !is_local(entry));
 
@@ -276,8 +289,14 @@ fn copy_macs(earlier: &Hash<MacKey, MacEntry>, bpf_dir: &Path) -> Result<(), Map
         .try_for_each(|(mac, entry)| macs.set(mac, Some(entry)))
 }
 
-/// Loads the debug object if debug messages are logged and the kernel accepts it, and otherwise the normal one. `entries` is the size of the maps that grow with the number of containers in the cluster.
-fn load_best_object(bpf_dir: &Path, host_nat: HostNat, entries: u32) -> Result<Loaded, LoadError> {
+/// Loads the debug object if debug messages are logged and the kernel accepts it, and otherwise the
+/// normal one. `entries` is the size of the maps that grow with the number of containers in the
+/// cluster.
+fn load_best_object(
+    bpf_dir: &Path,
+    host_nat: HostNat,
+    entries: u32,
+) -> Result<LoadedObject, LoadError> {
     if tracing::enabled!(tracing::Level::DEBUG) {
         match load_object(bpf_dir, &DEBUG_BPF_OBJECT, host_nat, entries) {
             Ok(loaded) => return Ok(loaded),
@@ -298,10 +317,10 @@ fn load_best_object(bpf_dir: &Path, host_nat: HostNat, entries: u32) -> Result<L
 
 fn load_object(
     bpf_dir: &Path,
-    object: &File,
+    object: &EmbeddedFile,
     host_nat: HostNat,
     entries: u32,
-) -> Result<Loaded, LoadError> {
+) -> Result<LoadedObject, LoadError> {
     let maps = maps_dir(bpf_dir);
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
@@ -319,13 +338,14 @@ fn load_object(
         .map_err(|error| program_error(XDP_PROGRAM, error))?;
 
     remove_other_versions(bpf_dir);
-    Ok(Loaded { ebpf, adopted })
+    Ok(LoadedObject { ebpf, adopted })
 }
 
 /// Loads only the programs of network policy, which leaves the fast path as it is.
 pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, LoadError> {
     let mut loader = EbpfLoader::new();
-    // The object also defines the maps of the fast path. They are unused here, so they get the smallest size.
+    // The object also defines the maps of the fast path. They are unused here, so they get the
+    // smallest size.
     for unused in MAPS
         .iter()
         .filter(|map| map.key != 0 && map.name != "SOURCES")
@@ -337,7 +357,8 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, Loa
         loader.map_max_entries(unused, 1);
     }
 
-    // Filters of an earlier daemon keep their map, which may have another layout, until they are replaced.
+    // Filters of an earlier daemon keep their map, which may have another layout, until they are
+    // replaced.
     let sources = pin_path(bpf_dir, pins::SOURCES);
     let _ = fs::remove_file(&sources);
     loader.map_pin_path("SOURCES", sources);
@@ -349,7 +370,7 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, Loa
 fn load_hooks(
     loader: EbpfLoader<'_>,
     bpf_dir: &Path,
-    object: &File,
+    object: &EmbeddedFile,
     host_nat: HostNat,
     hooks: &[Hook],
 ) -> Result<Ebpf, LoadError> {
@@ -383,7 +404,8 @@ fn load_hooks(
     Ok(ebpf)
 }
 
-/// Loads each program on its own thread, because verification takes most of the daemon's start-up time. Errors are ignored here: [`program`] loads a failed program again and reports the error.
+/// Loads each program on its own thread, because verification takes most of the daemon's start-up
+/// time. Errors are ignored here: [`program`] loads a failed program again and reports the error.
 fn load_in_parallel(ebpf: &mut Ebpf, hooks: &[Hook]) {
     std::thread::scope(|scope| {
         for (name, program) in ebpf.programs_mut() {
@@ -407,8 +429,8 @@ fn program_error(name: &'static str, error: ProgramError) -> LoadError {
     }
 }
 
-/// Returns whether an error is caused by missing permissions. The kernel returns EPERM for these, and EACCES
-/// if the verifier rejects a program.
+/// Returns whether an error is caused by missing permissions. The kernel returns EPERM for these,
+/// and EACCES if the verifier rejects a program.
 fn is_permission_error(error: &(dyn std::error::Error + 'static)) -> bool {
     is_caused_by(error, libc::EPERM)
 }
@@ -419,8 +441,8 @@ pub(super) fn is_caused_by(error: &(dyn std::error::Error + 'static), number: i3
         .any(|cause| cause.downcast_ref().and_then(io::Error::raw_os_error) == Some(number))
 }
 
-/// Removes the pins of other versions: their maps, and the links of programs that use them. These programs
-/// would forward frames by tables that no daemon updates any more.
+/// Removes the pins of other versions: their maps, and the links of programs that use them. These
+/// programs would forward frames by tables that no daemon updates any more.
 fn remove_other_versions(bpf_dir: &Path) {
     let ours = maps_dir(bpf_dir);
     let others: Vec<PathBuf> = dir_entries(bpf_dir)
@@ -454,8 +476,8 @@ fn is_version_name(name: &str) -> bool {
 }
 
 fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
-    // Without a mounted BPF file system, sysfs does not allow directories. The first existing ancestor shows
-    // which file system is there.
+    // Without a mounted BPF file system, sysfs does not allow directories. The first existing
+    // ancestor shows which file system is there.
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
     let failed = |path: &Path, error| LoadError::Pins {
         path: path.to_owned(),
@@ -471,7 +493,9 @@ fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
     fs::create_dir_all(dir).map_err(|error| failed(dir, error))
 }
 
-/// Removes all pinned maps if any of them is missing or has an unexpected layout. Otherwise removes only those that must be resized to `entries`. Returns whether the remaining maps can be reused. Programs that still run keep their own maps.
+/// Removes all pinned maps if any of them is missing or has an unexpected layout. Otherwise removes
+/// only those that must be resized to `entries`. Returns whether the remaining maps can be reused.
+/// Programs that still run keep their own maps.
 fn remove_incompatible_pins(maps: &Path, entries: u32) -> Result<bool, LoadError> {
     // An incomplete set cannot be trusted.
     let is_reused = MAPS.iter().all(|map| map.matches_pin(maps));
@@ -495,9 +519,9 @@ fn remove_incompatible_pins(maps: &Path, entries: u32) -> Result<bool, LoadError
     Ok(is_reused)
 }
 
-/// Raises the limit of locked memory. Only needed before Linux 5.11 (commit 3e0008336ae3 and followers),
-/// where the memory of BPF maps counts against this limit. Fails without CAP_SYS_RESOURCE. If the limit is
-/// too low, loading fails with an error.
+/// Raises the limit of locked memory. Only needed before Linux 5.11 (commit 3e0008336ae3 and
+/// followers), where the memory of BPF maps counts against this limit. Fails without
+/// CAP_SYS_RESOURCE. If the limit is too low, loading fails with an error.
 fn raise_memlock() {
     if let Err(error) = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY) {
         tracing::debug!(%error, "cannot raise RLIMIT_MEMLOCK");

@@ -1,6 +1,8 @@
 //! Typed access to the BPF maps.
 //!
-//! `Maps` holds a handle for each pinned map. Changes that affect forwarding also advance the generation number, which invalidates the flow cache of the programs. A periodic check restores the entries that another process has changed.
+//! `FastPathMaps` holds a handle for each pinned map. Changes that affect forwarding also advance
+//! the generation number, which invalidates the flow cache of the programs. A periodic check
+//! restores the entries that another process has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,26 +10,28 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
 use weave_common::allowed::{self, MAX_PREFIXES};
-use weave_common::multicast::Listener;
-use weave_common::networks::{DEFAULT, Gateway, Member, NOBODY, NetworkId};
+use weave_common::multicast::GroupListenerKey;
+use weave_common::networks::{DEFAULT, Gateway, NOBODY, NetworkId, NetworkMemberKey};
 use weave_common::{
-    Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_PEERS, MAX_SOURCES, MacEntry, MacKey,
-    NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
+    AddressOwnerEntry, Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_PEERS, MAX_SOURCES,
+    MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame, VxlanSender,
 };
 
 use super::allowed::Prefixes;
 use super::loader::pin_path;
 use super::networks::Subnets;
-use super::table::{Hash, Table, Trie};
+use super::table::{BpfHashMap, MirroredMap, MirroredTrie};
 
-/// Number of entries of `ALLOWED` that a check for repairs reads on average. Each takes two system calls.
+/// Number of entries of `ALLOWED` that a check for repairs reads on average. Each takes two system
+/// calls.
 const PREFIXES_PER_CHECK: usize = 256;
 
 /// Handles of the pinned maps.
-pub struct Maps {
+pub struct FastPathMaps {
     generation: Array<MapData, u64>,
-    /// Value last written to `generation`, each change of which invalidates the flow cache of the BPF programs. It
-    /// starts at the Unix time in nanoseconds, so that it differs from all values of earlier daemons.
+    /// Value last written to `generation`, each change of which invalidates the flow cache of the
+    /// BPF programs. It starts at the Unix time in nanoseconds, so that it differs from all values
+    /// of earlier daemons.
     last_generation: u64,
     lease: Array<MapData, u64>,
     config: Array<MapData, Config>,
@@ -35,25 +39,25 @@ pub struct Maps {
     written_config: Option<Config>,
     /// Number of repairs of the configuration since the last report.
     config_repaired: usize,
-    macs: Hash<MacKey, MacEntry>,
-    peers: Table<u32, NextHop>,
-    floods: Table<u32, FloodHops>,
-    listeners: Table<Listener, u32>,
-    senders: Table<Ipv6, Sender>,
-    sources: Table<u32, Source>,
-    refused: Hash<u32, Refusal>,
+    macs: BpfHashMap<MacKey, MacEntry>,
+    peers: MirroredMap<u32, NextHop>,
+    floods: MirroredMap<u32, FloodHops>,
+    listeners: MirroredMap<GroupListenerKey, u32>,
+    senders: MirroredMap<Ipv6, VxlanSender>,
+    sources: MirroredMap<u32, PortSources>,
+    refused: BpfHashMap<u32, RefusedFrame>,
     /// Chosen MAC addresses and their substitutes, by port.
-    pub(super) substitutes: Table<u32, [[u8; 6]; 2]>,
+    pub(super) substitutes: MirroredMap<u32, [[u8; 6]; 2]>,
     /// Ports with a bandwidth limit.
-    pub(super) limited: Table<u32, u32>,
-    subnets: Trie<Ipv6, NetworkId>,
-    members: Table<Member, u32>,
-    pub(super) gateways: Table<NetworkId, Gateway>,
-    allowed: Trie<allowed::Key, allowed::Entry>,
+    pub(super) limited: MirroredMap<u32, u32>,
+    subnets: MirroredTrie<Ipv6, NetworkId>,
+    members: MirroredMap<NetworkMemberKey, u32>,
+    pub(super) gateways: MirroredMap<NetworkId, Gateway>,
+    allowed: MirroredTrie<allowed::AllowedKey, allowed::AllowedEntry>,
     /// Number of checks for repairs since `allowed` was last read.
     skipped_checks: usize,
-    unallowed: Hash<u32, Refusal>,
-    owners: Hash<Ipv6, Owner>,
+    unallowed: BpfHashMap<u32, RefusedFrame>,
+    owners: BpfHashMap<Ipv6, AddressOwnerEntry>,
     counters: PerCpuArray<MapData, Counters>,
     neighbours: PerCpuArray<MapData, NeighbourTraffic>,
 }
@@ -113,15 +117,15 @@ pub struct MapUsage {
     pub capacity: u32,
 }
 
-impl Maps {
+impl FastPathMaps {
     /// Opens the pinned maps.
     ///
     /// # Errors
     /// If a pin is missing or inaccessible, or holds a map of another type.
     pub fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
-        let mut subnets = Trie::open(bpf_dir, "SUBNETS")?;
+        let mut subnets = MirroredTrie::open(bpf_dir, "SUBNETS")?;
         subnets.reread()?;
-        let mut allowed = Trie::open(bpf_dir, "ALLOWED")?;
+        let mut allowed = MirroredTrie::open(bpf_dir, "ALLOWED")?;
         allowed.reread()?;
 
         Ok(Self {
@@ -131,28 +135,29 @@ impl Maps {
             config: open(bpf_dir, "CONFIG")?,
             written_config: None,
             config_repaired: 0,
-            macs: Hash::open(bpf_dir, "MACS")?,
-            peers: Table::open(bpf_dir, "PEERS")?,
-            floods: Table::open(bpf_dir, "FLOODS")?,
-            listeners: Table::open(bpf_dir, "LISTENERS")?,
-            senders: Table::open(bpf_dir, "SENDERS")?,
-            sources: Table::open(bpf_dir, "SOURCES")?,
-            refused: Hash::open(bpf_dir, "REFUSED")?,
-            substitutes: Table::open(bpf_dir, "SUBSTITUTES")?,
-            limited: Table::open(bpf_dir, "LIMITED")?,
+            macs: BpfHashMap::open(bpf_dir, "MACS")?,
+            peers: MirroredMap::open(bpf_dir, "PEERS")?,
+            floods: MirroredMap::open(bpf_dir, "FLOODS")?,
+            listeners: MirroredMap::open(bpf_dir, "LISTENERS")?,
+            senders: MirroredMap::open(bpf_dir, "SENDERS")?,
+            sources: MirroredMap::open(bpf_dir, "SOURCES")?,
+            refused: BpfHashMap::open(bpf_dir, "REFUSED")?,
+            substitutes: MirroredMap::open(bpf_dir, "SUBSTITUTES")?,
+            limited: MirroredMap::open(bpf_dir, "LIMITED")?,
             subnets,
-            members: Table::open(bpf_dir, "MEMBERS")?,
-            gateways: Table::open(bpf_dir, "GATEWAYS")?,
+            members: MirroredMap::open(bpf_dir, "MEMBERS")?,
+            gateways: MirroredMap::open(bpf_dir, "GATEWAYS")?,
             allowed,
             skipped_checks: 0,
-            unallowed: Hash::open(bpf_dir, "UNALLOWED")?,
-            owners: Hash::open(bpf_dir, "OWNERS")?,
+            unallowed: BpfHashMap::open(bpf_dir, "UNALLOWED")?,
+            owners: BpfHashMap::open(bpf_dir, "OWNERS")?,
             counters: open(bpf_dir, "COUNTERS")?,
             neighbours: open(bpf_dir, "NEIGHBOURS")?,
         })
     }
 
-    /// Changes maps, and then invalidates the flow cache of the BPF programs, also if only a part of the change was made.
+    /// Changes maps, and then invalidates the flow cache of the BPF programs, also if only a part
+    /// of the change was made.
     fn change<T>(
         &mut self,
         change: impl FnOnce(&mut Self) -> Result<T, MapsError>,
@@ -166,7 +171,8 @@ impl Maps {
         result
     }
 
-    /// Returns the time since boot from which the programs stop this host's frames; `None` for never.
+    /// Returns the time since boot from which the programs stop this host's frames; `None` for
+    /// never.
     ///
     /// # Errors
     /// If the kernel refuses to read the map.
@@ -263,16 +269,17 @@ impl Maps {
         self.floods.replace(wanted).map(drop)
     }
 
-    /// Replaces the multicast groups. The markers of filters that end are removed first, so that no filter is in force with only some of its groups.
+    /// Replaces the multicast groups. The markers of filters that end are removed first, so that no
+    /// filter is in force with only some of its groups.
     pub(crate) fn sync_listeners(
         &mut self,
-        wanted: &BTreeMap<Listener, u32>,
+        wanted: &BTreeMap<GroupListenerKey, u32>,
     ) -> Result<(), MapsError> {
-        let ended: Vec<Listener> = self
+        let ended: Vec<GroupListenerKey> = self
             .listeners
             .written()
             .keys()
-            .filter(|key| key.group == Listener::COMPLETE && !wanted.contains_key(key))
+            .filter(|key| key.group == GroupListenerKey::COMPLETE && !wanted.contains_key(key))
             .copied()
             .collect();
         for key in ended {
@@ -286,13 +293,13 @@ impl Maps {
     ///
     /// # Errors
     /// If the kernel refuses an update, for example because the map is full.
-    pub fn sync_senders(&mut self, wanted: &BTreeMap<Ipv6, Sender>) -> Result<(), MapsError> {
+    pub fn sync_senders(&mut self, wanted: &BTreeMap<Ipv6, VxlanSender>) -> Result<(), MapsError> {
         self.change(|maps| maps.senders.replace(wanted)).map(drop)
     }
 
     /// Returns the permitted source addresses by interface index, as last written.
     #[must_use]
-    pub(crate) fn sources(&self) -> &BTreeMap<u32, Source> {
+    pub(crate) fn sources(&self) -> &BTreeMap<u32, PortSources> {
         self.sources.written()
     }
 
@@ -300,7 +307,11 @@ impl Maps {
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
-    pub fn set_source(&mut self, ifindex: u32, source: Option<Source>) -> Result<(), MapsError> {
+    pub fn set_source(
+        &mut self,
+        ifindex: u32,
+        source: Option<PortSources>,
+    ) -> Result<(), MapsError> {
         self.change(|maps| maps.sources.set(ifindex, source))?;
         // Forget the last refusal, because its address may be permitted now.
         self.refused.set(ifindex, None)
@@ -325,7 +336,8 @@ impl Maps {
         self.change(|maps| maps.subnets.replace(wanted, |_| true))
     }
 
-    /// Returns the interface indices of the ports that are not just on the default network, some of them repeatedly.
+    /// Returns the interface indices of the ports that are not just on the default network, some of
+    /// them repeatedly.
     pub fn member_ports(&self) -> impl Iterator<Item = &u32> {
         self.members.written().keys().map(|member| &member.port)
     }
@@ -339,7 +351,7 @@ impl Maps {
         port: u32,
         wanted: &BTreeSet<NetworkId>,
     ) -> Result<(), MapsError> {
-        let key = |network| Member { port, network };
+        let key = |network| NetworkMemberKey { port, network };
         let written: BTreeSet<_> = self
             .members
             .written()
@@ -355,11 +367,12 @@ impl Maps {
         Ok(())
     }
 
-    /// Returns the latest frame that source validation has dropped at each port since its addresses were set.
+    /// Returns the latest frame that source validation has dropped at each port since its addresses
+    /// were set.
     ///
     /// # Errors
     /// If the kernel refuses to read the map.
-    pub fn refusals(&self) -> Result<Vec<(u32, Refusal)>, MapsError> {
+    pub fn refusals(&self) -> Result<Vec<(u32, RefusedFrame)>, MapsError> {
         self.refused.entries()
     }
 
@@ -368,8 +381,8 @@ impl Maps {
         self.allowed.written()
     }
 
-    /// Replaces the addresses that each host may use. Writes come before deletions, so that an address is never missing while
-    /// its prefix is divided.
+    /// Replaces the addresses that each host may use. Writes come before deletions, so that an
+    /// address is never missing while its prefix is divided.
     pub(super) fn sync_allowed(&mut self, wanted: Prefixes) -> Result<(), MapsError> {
         self.change(|maps| {
             // If the map is full, the deletions make room, and `replace` writes the rest.
@@ -384,16 +397,18 @@ impl Maps {
     ///
     /// # Errors
     /// If the kernel refuses to read the map.
-    pub fn unallowed(&self) -> Result<Vec<(u32, Refusal)>, MapsError> {
+    pub fn unallowed(&self) -> Result<Vec<(u32, RefusedFrame)>, MapsError> {
         self.unallowed.entries()
     }
 
-    /// Forgets the last refused address of a short ID, so that the next peer with this ID is not blamed.
+    /// Forgets the last refused address of a short ID, so that the next peer with this ID is not
+    /// blamed.
     pub(super) fn forget_unallowed(&mut self, short_id: u32) -> Result<(), MapsError> {
         self.unallowed.set(short_id, None)
     }
 
-    /// Repairs `ALLOWED`, but skips more checks the larger the map is. Returns whether there was anything to repair.
+    /// Repairs `ALLOWED`, but skips more checks the larger the map is. Returns whether there was
+    /// anything to repair.
     fn repair_allowed(&mut self) -> Result<bool, MapsError> {
         self.skipped_checks += 1;
         if self.skipped_checks * PREFIXES_PER_CHECK < self.allowed.written().len() {
@@ -404,8 +419,8 @@ impl Maps {
         self.allowed.repair()
     }
 
-    /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
-    /// entries by map.
+    /// Repairs entries that another process has changed, deleted or added. Returns the number of
+    /// repaired entries by map.
     pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 13], MapsError> {
         self.change(|maps| {
             if let Some(config) = maps.written_config
@@ -432,14 +447,15 @@ impl Maps {
         })
     }
 
-    /// Restores the MAC addresses of this host's containers, which no other peer may claim. The programs learn all
-    /// other addresses again from the next frame.
+    /// Restores the MAC addresses of this host's containers, which no other peer may claim. The
+    /// programs learn all other addresses again from the next frame.
     fn repair_macs(&mut self) -> Result<usize, MapsError> {
         let sources = self.sources.written();
         let mut repaired = 0;
         for (port, source) in sources {
             let key = MacKey::new(source.mac);
-            // Several containers may share a MAC address, so the entry may point to any of their ports.
+            // Several containers may share a MAC address, so the entry may point to any of their
+            // ports.
             let is_correct = self.macs.get(key).is_some_and(|entry| {
                 let mac_at_port = sources.get(&entry.ifindex).map(|other| other.mac);
                 entry.flags == self.local_mac(entry.ifindex).flags
@@ -473,7 +489,8 @@ impl Maps {
         sum_traffic(&self.neighbours, short_id)
     }
 
-    /// Resets the traffic counters of a short ID, so that they start at zero for the next peer with this ID.
+    /// Resets the traffic counters of a short ID, so that they start at zero for the next peer with
+    /// this ID.
     pub(crate) fn reset_neighbour(&mut self, short_id: u32) -> Result<(), MapsError> {
         let zeros = aya::util::nr_cpus()
             .map_err(|(_, error)| MapError::from(error))

@@ -1,5 +1,5 @@
-//! Attachment of a program to the container's end of a netkit pair (Linux 6.7, commit 35dfaad7188c), by a pinned link.
-//! Interface indices are those of the host end.
+//! Attachment of a program to the container's end of a netkit pair (Linux 6.7, commit
+//! 35dfaad7188c), by a pinned link. Interface indices are those of the host end.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -7,14 +7,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fs, io};
 
-use super::syscall::{Command, bpf};
+use super::syscall::{BpfCommand, bpf};
 
 /// Attach type `BPF_NETKIT_PEER`: frames that the container sends.
 const PEER: u32 = 55;
 
 /// Attributes of the commands that create and open a pin.
 #[repr(C)]
-struct Pin {
+struct PinAttributes {
     /// Address of the path.
     path: u64,
     fd: i32,
@@ -24,7 +24,7 @@ struct Pin {
 /// Attributes of the query for attached programs.
 #[repr(C)]
 #[derive(Default)]
-struct Query {
+struct QueryAttributes {
     ifindex: u32,
     attach_type: u32,
     flags_and_ids: [u32; 4],
@@ -36,7 +36,7 @@ struct Query {
 /// Attaches a program, or atomically replaces that of an earlier daemon.
 pub(super) fn attach(program: BorrowedFd<'_>, pin: &Path, ifindex: u32) -> io::Result<()> {
     let path = CString::new(pin.as_os_str().as_bytes())?;
-    let pin_of = |fd| Pin {
+    let pin_of = |fd| PinAttributes {
         path: path.as_ptr() as u64,
         fd,
         flags: 0,
@@ -44,11 +44,11 @@ pub(super) fn attach(program: BorrowedFd<'_>, pin: &Path, ifindex: u32) -> io::R
 
     // SAFETY: the path outlives the call, which returns a new descriptor.
     let pinned =
-        unsafe { bpf(Command::OpenPin, &mut pin_of(0)).map(|fd| OwnedFd::from_raw_fd(fd)) };
+        unsafe { bpf(BpfCommand::OpenPin, &mut pin_of(0)).map(|fd| OwnedFd::from_raw_fd(fd)) };
     if let Ok(link) = pinned {
         let mut update = [link.as_raw_fd(), program.as_raw_fd()];
         // SAFETY: the attributes begin with the link and the new program.
-        if unsafe { bpf(Command::UpdateLink, &mut update) }.is_ok() {
+        if unsafe { bpf(BpfCommand::UpdateLink, &mut update) }.is_ok() {
             return Ok(());
         }
 
@@ -57,23 +57,26 @@ pub(super) fn attach(program: BorrowedFd<'_>, pin: &Path, ifindex: u32) -> io::R
     }
 
     let mut create = [program.as_raw_fd().unsigned_abs(), ifindex, PEER];
-    // SAFETY: the attributes begin with program, interface and attach type. The call returns a new descriptor.
-    let link = unsafe { OwnedFd::from_raw_fd(bpf(Command::CreateLink, &mut create)?) };
+    // SAFETY: the attributes begin with program, interface and attach type. The call returns a new
+    // descriptor.
+    let link = unsafe { OwnedFd::from_raw_fd(bpf(BpfCommand::CreateLink, &mut create)?) };
 
     pin.parent().map(fs::create_dir_all).transpose()?;
     // SAFETY: the path outlives the call.
-    unsafe { bpf(Command::Pin, &mut pin_of(link.as_raw_fd())) }.map(drop)
+    unsafe { bpf(BpfCommand::Pin, &mut pin_of(link.as_raw_fd())) }.map(drop)
 }
 
-/// Returns whether any program is attached; `None` if the interface is not the host end of a netkit pair.
+/// Returns whether any program is attached; `None` if the interface is not the host end of a netkit
+/// pair.
 pub(super) fn has_program(ifindex: u32) -> Option<bool> {
-    let mut query = Query {
+    let mut query = QueryAttributes {
         ifindex,
         attach_type: PEER,
-        ..Query::default()
+        ..QueryAttributes::default()
     };
 
-    // SAFETY: `Query` is the complete structure of this command, and contains no addresses.
-    unsafe { bpf(Command::QueryPrograms, &mut query) }.ok()?;
+    // SAFETY: `QueryAttributes` is the complete structure of this command, and contains no
+    // addresses.
+    unsafe { bpf(BpfCommand::QueryPrograms, &mut query) }.ok()?;
     Some(query.count > 0)
 }

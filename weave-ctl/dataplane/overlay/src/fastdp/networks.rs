@@ -8,11 +8,11 @@ use std::path::Path;
 use weave_common::networks::{DEFAULT, GATEWAY, INTERNAL, NOBODY, NetworkId};
 use weave_common::{Config, Ipv6, host_ip, ip_addr};
 use weave_types::address::{Address, Cidr};
-use weave_types::network::{Entry, Holder, Network, Networks, State};
+use weave_types::network::{Network, NetworkEntry, NetworkHolder, NetworkStanding, Networks};
 
 use super::attach::{Hook, link_pin};
 use super::loader::links_dir;
-use super::maps::Maps;
+use super::maps::FastPathMaps;
 
 /// Length of the prefix that all IPv4-mapped addresses have, in bits.
 const MAPPED_BITS: u32 = 96;
@@ -22,9 +22,9 @@ pub type Subnets = BTreeMap<(Ipv6, u32), NetworkId>;
 
 /// Returns the ID by which the BPF programs know a network.
 #[must_use]
-pub fn id(entry: &Entry) -> NetworkId {
+pub fn id(entry: &NetworkEntry) -> NetworkId {
     let first = entry.network.subnet.addr;
-    if entry.state == State::Blocked {
+    if entry.state == NetworkStanding::Blocked {
         NOBODY
     } else if entry.network.internal {
         first | INTERNAL
@@ -35,12 +35,12 @@ pub fn id(entry: &Entry) -> NetworkId {
 
 /// Returns the MAC address of a network's gateway.
 #[must_use]
-pub fn gateway_mac(entry: &Entry) -> [u8; 6] {
+pub fn gateway_mac(entry: &NetworkEntry) -> [u8; 6] {
     weave_common::networks::gateway_mac(entry.network.subnet.addr)
 }
 
-/// Returns the prefixes of the named networks, and those of the allocation range `range` for the default network. Without
-/// named networks the result is empty.
+/// Returns the prefixes of the named networks, and those of the allocation range `range` for the
+/// default network. Without named networks the result is empty.
 #[must_use]
 pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
     let mut all: Vec<_> = networks
@@ -49,7 +49,7 @@ pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
         .collect();
     for entry in networks
         .in_force()
-        .filter(|entry| entry.state != State::Blocked)
+        .filter(|entry| entry.state != NetworkStanding::Blocked)
     {
         if let Some(gateway) = entry.network.gateway_address() {
             let address = Cidr {
@@ -76,7 +76,8 @@ pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
     subnets
 }
 
-/// Returns the networks for which a port with these addresses needs a [`weave_common::networks::Member`].
+/// Returns the networks for which a port with these addresses needs a
+/// [`weave_common::networks::Member`].
 #[must_use]
 pub fn memberships(networks: &Networks, addresses: &[IpAddr]) -> BTreeSet<NetworkId> {
     let mut listed: BTreeSet<_> = addresses
@@ -108,8 +109,9 @@ fn gateway_of(subnets: &Subnets, network: NetworkId) -> Option<Address> {
         })
 }
 
-/// Reads the named networks back from the result of [`subnets`]. Each is named after its first address.
-pub fn entries(subnets: &Subnets) -> impl Iterator<Item = Entry> {
+/// Reads the named networks back from the result of [`subnets`]. Each is named after its first
+/// address.
+pub fn entries(subnets: &Subnets) -> impl Iterator<Item = NetworkEntry> {
     let named = subnets
         .iter()
         .filter(|(_, id)| **id != DEFAULT && !is_gateway(**id));
@@ -128,16 +130,16 @@ pub fn entries(subnets: &Subnets) -> impl Iterator<Item = Entry> {
             gateway: gateway_of(subnets, *id),
         };
 
-        Some(Entry {
+        Some(NetworkEntry {
             network,
             state: if *id == NOBODY {
-                State::Blocked
+                NetworkStanding::Blocked
             } else {
-                State::Active
+                NetworkStanding::Active
             },
             created: 0,
             users: Vec::new(),
-            local: [Holder::Addresses].into(),
+            local: [NetworkHolder::Addresses].into(),
         })
     })
 }
@@ -145,15 +147,16 @@ pub fn entries(subnets: &Subnets) -> impl Iterator<Item = Entry> {
 /// Returns whether an earlier daemon has left named networks in the pinned maps.
 #[must_use]
 pub fn are_pinned(bpf_dir: &Path) -> bool {
-    Maps::open(bpf_dir).is_ok_and(|maps| maps.has_networks())
+    FastPathMaps::open(bpf_dir).is_ok_and(|maps| maps.has_networks())
 }
 
-/// Ends the forwarding by an earlier daemon's programs. Those at `ports` (interface indices) go on keeping networks apart.
+/// Ends the forwarding by an earlier daemon's programs. Those at `ports` (interface indices) go on
+/// keeping networks apart.
 ///
 /// # Errors
 /// If a map cannot be written, or a link cannot be removed.
 pub fn end_forwarding(bpf_dir: &Path, ports: &[u32]) -> anyhow::Result<()> {
-    let mut maps = Maps::open(bpf_dir)?;
+    let mut maps = FastPathMaps::open(bpf_dir)?;
     let config = Config {
         bridge_ifindex: maps.config()?.bridge_ifindex,
         ..Config::default()

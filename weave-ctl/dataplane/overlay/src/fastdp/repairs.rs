@@ -1,4 +1,5 @@
-//! Statistics of repaired BPF maps, for the log, the status and the metrics, and the time of their next check. No I/O.
+//! Statistics of repaired BPF maps, for the log, the status and the metrics, and the time of their
+//! next check. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,21 +9,23 @@ use weave_types::{Now, next_multiple};
 /// Minimum interval between two log lines about one map.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Interval at which the maps are read back. That takes most of an idle daemon's time in the kernel.
+/// Interval at which the maps are read back. That takes most of an idle daemon's time in the
+/// kernel.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after a repair in which the maps are read back at each opportunity, as the other process may go on.
+/// Time after a repair in which the maps are read back at each opportunity, as the other process
+/// may go on.
 const ALERT_TIME: Duration = Duration::from_secs(600);
 
 /// Repairs by map, including maps that never needed one.
 #[derive(Debug, Default)]
-pub struct Repairs {
-    by_map: BTreeMap<&'static str, Repaired>,
+pub struct RepairStatistics {
+    by_map: BTreeMap<&'static str, MapRepairCounts>,
     next_check: Now,
 }
 
 /// Repairs of one map.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Repaired {
+pub struct MapRepairCounts {
     /// Number of entries that another process had changed, deleted or added.
     pub entries: u64,
     /// Number of checks that found such entries.
@@ -33,7 +36,7 @@ pub struct Repaired {
     next_log: Now,
 }
 
-impl Repairs {
+impl RepairStatistics {
     /// Returns whether the maps have to be read back now, and if so, schedules the next time.
     pub(crate) fn take_check(&mut self, now: Now) -> bool {
         let is_alert = self
@@ -69,7 +72,7 @@ impl Repairs {
     }
 
     /// Iterates over the repairs by map.
-    pub fn iter(&self) -> impl Iterator<Item = (&'static str, Repaired)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, MapRepairCounts)> {
         self.by_map.iter().map(|(map, repaired)| (*map, *repaired))
     }
 }

@@ -1,4 +1,5 @@
-//! Sender of heartbeats on the fast path: UDP packets with DF set and without checksum (wire.md 8.1, 8.6).
+//! Sender of heartbeats on the fast path: UDP packets with DF set and without checksum (wire.md
+//! 8.1, 8.6).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,19 +16,21 @@ use weave_types::sockopt;
 const VXLAN_LEN: usize = 8;
 /// Size of the packet socket's buffer, in bytes: the heartbeats to all neighbours are due at once.
 const SEND_BUFFER: usize = 4 << 20;
-/// Maximum number of sockets. A limit is needed, because peers decide which address of this host they connect to.
+/// Maximum number of sockets. A limit is needed, because peers decide which address of this host
+/// they connect to.
 const MAX_SOCKETS: usize = 64;
 
 /// Sockets that send heartbeats on the same path as containers' frames.
 #[derive(Debug, Default)]
-pub struct Sender {
+pub struct HeartbeatSender {
     /// Packet socket, which hands frames to the BPF programs.
     frames: Option<Socket>,
-    /// UDP sockets by local address, for Open vSwitch, whose packets take the host's stack as theirs do.
+    /// UDP sockets by local address, for Open vSwitch, whose packets take the host's stack as
+    /// theirs do.
     sockets: BTreeMap<IpAddr, UdpSocket>,
 }
 
-impl Sender {
+impl HeartbeatSender {
     /// Sends a heartbeat to a next hop through the BPF programs. `packet` is its UDP payload.
     ///
     /// # Errors
@@ -40,7 +43,8 @@ impl Sender {
             .ok_or(io::ErrorKind::InvalidInput)?
             .copy_from_slice(hop.as_bytes());
 
-        // The kernel adds headers only to IP packets, so a heartbeat that bypasses the stack is labelled as one.
+        // The kernel adds headers only to IP packets, so a heartbeat that bypasses the stack is
+        // labelled as one.
         let bypasses_stack = frame.get(Heartbeat::KIND_OFFSET) == Some(&(Heartbeat::BYPASS as u8));
         let protocol = if bypasses_stack {
             libc::ETH_P_IP as u16
@@ -61,7 +65,8 @@ impl Sender {
     ///
     /// # Errors
     ///
-    /// Returns `EMSGSIZE` if the payload is longer than the path's MTU, and other errors of the kernel.
+    /// Returns `EMSGSIZE` if the payload is longer than the path's MTU, and other errors of the
+    /// kernel.
     pub fn send(&mut self, hop: &NextHop, payload: &[u8]) -> io::Result<()> {
         let local = ip_addr(hop.local_ip);
         let remote = ip_addr(hop.remote_ip);
@@ -78,7 +83,8 @@ impl Sender {
         match socket.send_to(payload, SocketAddr::new(remote, port)) {
             // This error refers to an earlier datagram: no process listens on the remote port yet.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
-            // The address may have been removed and added again. The next attempt opens a new socket.
+            // The address may have been removed and added again. The next attempt opens a new
+            // socket.
             Err(error) if error.raw_os_error() != Some(libc::EMSGSIZE) => {
                 self.sockets.remove(&local);
                 Err(error)

@@ -4,7 +4,7 @@ use std::io;
 
 /// Numbers from `enum bpf_cmd` in linux/bpf.h.
 #[derive(Clone, Copy)]
-pub(super) enum Command {
+pub(super) enum BpfCommand {
     Pin = 6,
     OpenPin = 7,
     QueryPrograms = 16,
@@ -16,9 +16,9 @@ pub(super) enum Command {
 /// Runs a command, and returns its result: a new file descriptor, or 0.
 ///
 /// # Safety
-/// `attributes` must be the start of the command's part of `union bpf_attr`, without padding, and include every field
-/// that the kernel writes. Addresses in it must be valid for the command.
-pub(super) unsafe fn bpf<T>(command: Command, attributes: &mut T) -> io::Result<i32> {
+/// `attributes` must be the start of the command's part of `union bpf_attr`, without padding, and
+/// include every field that the kernel writes. Addresses in it must be valid for the command.
+pub(super) unsafe fn bpf<T>(command: BpfCommand, attributes: &mut T) -> io::Result<i32> {
     let attributes = std::ptr::from_mut(attributes);
     // SAFETY: guaranteed by the caller.
     match unsafe {

@@ -1,7 +1,8 @@
 //! Tries and hash maps of the BPF programs. For maps that only the daemon writes, the
 //! written contents are kept, so that changes by other processes are found and reverted.
 //!
-//! There are three wrappers: a plain hash map that is read in batches, a hash map with a copy of its written contents, and a longest-prefix trie with such a copy.
+//! There are three wrappers: a plain hash map that is read in batches, a hash map with a copy of
+//! its written contents, and a longest-prefix trie with such a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,14 +15,14 @@ use aya::maps::{HashMap, LpmTrie, Map, MapData, MapError};
 
 use super::loader::pin_path;
 use super::maps::{MapsError, failed, open};
-use super::syscall::{Command, bpf};
+use super::syscall::{BpfCommand, bpf};
 
 /// Approximate size of the keys and values read by one system call, in bytes.
 const CHUNK: usize = 128 << 10;
 
 /// Part of `union bpf_attr` that belongs to `BPF_MAP_LOOKUP_BATCH`.
 #[repr(C)]
-struct Batch {
+struct BatchAttributes {
     /// Address of the position at which the last call stopped, or 0 to start.
     from: u64,
     /// Address to which the kernel writes the position at which this call stops.
@@ -36,14 +37,14 @@ struct Batch {
 }
 
 /// Typed hash map of the BPF programs.
-pub struct Hash<K: Pod, V: Pod> {
+pub struct BpfHashMap<K: Pod, V: Pod> {
     name: &'static str,
     map: HashMap<MapData, K, V>,
     descriptor: OwnedFd,
     capacity: u32,
 }
 
-impl<K: Pod, V: Pod> Hash<K, V> {
+impl<K: Pod, V: Pod> BpfHashMap<K, V> {
     /// Opens a pinned map.
     ///
     /// # Errors
@@ -92,8 +93,8 @@ impl<K: Pod, V: Pod> Hash<K, V> {
         .map_err(failed(self.name))
     }
 
-    /// Returns all entries. One system call reads many entries (since Linux 5.6). The entries of one hash
-    /// bucket are consistent.
+    /// Returns all entries. One system call reads many entries (since Linux 5.6). The entries of
+    /// one hash bucket are consistent.
     ///
     /// # Errors
     /// If the kernel refuses to read the map.
@@ -110,7 +111,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             let mut keys = Vec::<K>::with_capacity(capacity);
             let mut values = Vec::<V>::with_capacity(capacity);
             let mut next = 0u32;
-            let mut batch = Batch {
+            let mut batch = BatchAttributes {
                 from: position
                     .as_ref()
                     .map_or(0, |at| std::ptr::from_ref(at) as u64),
@@ -123,9 +124,9 @@ impl<K: Pod, V: Pod> Hash<K, V> {
                 flags: 0,
             };
 
-            // SAFETY: the kernel reads and writes `batch` and the buffers to which `batch` points. All of
-            // them outlive the call and have space for `count` entries.
-            let error = unsafe { bpf(Command::LookUpBatch, &mut batch) }.err();
+            // SAFETY: the kernel reads and writes `batch` and the buffers to which `batch` points.
+            // All of them outlive the call and have space for `count` entries.
+            let error = unsafe { bpf(BpfCommand::LookUpBatch, &mut batch) }.err();
             let reason = error.as_ref().and_then(io::Error::raw_os_error);
 
             // Entries with the same hash are read together, and may need larger buffers.
@@ -140,7 +141,8 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             }
 
             let count = (batch.count as usize).min(capacity);
-            // SAFETY: the kernel has written `count` keys and values, and all byte patterns are valid.
+            // SAFETY: the kernel has written `count` keys and values, and all byte patterns are
+            // valid.
             unsafe {
                 keys.set_len(count);
                 values.set_len(count);
@@ -156,16 +158,16 @@ impl<K: Pod, V: Pod> Hash<K, V> {
 }
 
 /// Hash map that only the daemon writes, with its written contents.
-pub(crate) struct Table<K: Pod, V: Pod> {
-    map: Hash<K, V>,
+pub(crate) struct MirroredMap<K: Pod, V: Pod> {
+    map: BpfHashMap<K, V>,
     written: BTreeMap<K, V>,
     repaired: usize,
 }
 
-impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
+impl<K: Pod + Ord, V: Pod + PartialEq> MirroredMap<K, V> {
     /// Opens a pinned map, and adopts its entries.
     pub(crate) fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
-        let map = Hash::open(bpf_dir, name)?;
+        let map = BpfHashMap::open(bpf_dir, name)?;
         Ok(Self {
             written: map.entries()?.into_iter().collect(),
             map,
@@ -184,8 +186,8 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
         &self.written
     }
 
-    /// Repairs entries that another process has changed, deleted or added. Returns the number of repairs
-    /// since the last call.
+    /// Repairs entries that another process has changed, deleted or added. Returns the number of
+    /// repairs since the last call.
     pub(crate) fn take_repaired(&mut self) -> Result<usize, MapsError> {
         self.repair()?;
         Ok(std::mem::take(&mut self.repaired))
@@ -221,8 +223,8 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
         Ok(())
     }
 
-    /// Replaces the contents by `wanted`, and returns the removed keys. Only entries that differ are written.
-    /// Writes come before deletions, so that entries which stay are never missing.
+    /// Replaces the contents by `wanted`, and returns the removed keys. Only entries that differ
+    /// are written. Writes come before deletions, so that entries which stay are never missing.
     pub(crate) fn replace(&mut self, wanted: &BTreeMap<K, V>) -> Result<Vec<K>, MapsError> {
         self.repair()?;
         for (key, value) in wanted {
@@ -256,13 +258,13 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
 }
 
 /// Longest-prefix map with its contents, by key and prefix length.
-pub(crate) struct Trie<K, V> {
+pub(crate) struct MirroredTrie<K, V> {
     name: &'static str,
     map: LpmTrie<MapData, K, V>,
     written: BTreeMap<(K, u32), V>,
 }
 
-impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
+impl<K: Pod + Ord, V: Pod + PartialEq> MirroredTrie<K, V> {
     pub(crate) fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
         Ok(Self {
             name,

@@ -1,5 +1,5 @@
-//! XDP program on underlay interfaces. Attached only where native XDP does not slow down TCP, and never in
-//! place of another program.
+//! XDP program on underlay interfaces. Attached only where native XDP does not slow down TCP, and
+//! never in place of another program.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use super::loader::links_dir;
 
 /// How the program runs on an interface.
 #[derive(Debug)]
-struct Setup {
+struct XdpSetup {
     mode: XdpMode,
     /// Whether the program may relay frames.
     relays: bool,
@@ -54,8 +54,8 @@ impl XdpStatus {
     }
 }
 
-/// Drivers on which native XDP keeps the offloads that TCP needs. Virtual drivers disable some: veth disables
-/// TSO of its peer, virtio_net the guest offloads.
+/// Drivers on which native XDP keeps the offloads that TCP needs. Virtual drivers disable some:
+/// veth disables TSO of its peer, virtio_net the guest offloads.
 const NATIVE_DRIVERS: [&str; 11] = [
     "atlantic",
     "bnxt_en",
@@ -70,26 +70,26 @@ const NATIVE_DRIVERS: [&str; 11] = [
     "nfp",
 ];
 
-/// Returns the XDP mode for a driver, and whether the program may relay. `None`: the interface has no known
-/// driver.
+/// Returns the XDP mode for a driver, and whether the program may relay. `None`: the interface has
+/// no known driver.
 ///
 /// # Errors
 ///
 /// Returns the reason why XDP stays off.
-fn decide(wanted: XdpPolicy, driver: Option<&str>) -> Result<Setup, String> {
+fn decide(wanted: XdpPolicy, driver: Option<&str>) -> Result<XdpSetup, String> {
     let relays = driver.is_some_and(|name| NATIVE_DRIVERS.contains(&name));
 
     match (wanted, driver) {
         (XdpPolicy::Off, _) => Err("switched off".to_owned()),
-        (XdpPolicy::Native, _) => Ok(Setup {
+        (XdpPolicy::Native, _) => Ok(XdpSetup {
             mode: XdpMode::Driver,
             relays,
         }),
-        (XdpPolicy::Generic, _) => Ok(Setup {
+        (XdpPolicy::Generic, _) => Ok(XdpSetup {
             mode: XdpMode::Skb,
             relays: false,
         }),
-        (XdpPolicy::Auto, _) if relays => Ok(Setup {
+        (XdpPolicy::Auto, _) if relays => Ok(XdpSetup {
             mode: XdpMode::Driver,
             relays: true,
         }),
@@ -107,8 +107,8 @@ fn decide(wanted: XdpPolicy, driver: Option<&str>) -> Result<Setup, String> {
 
 const MODES: [&str; 2] = ["native", "generic"];
 
-/// Returns the path of the pinned XDP link of an interface. The mode of a link cannot be changed, and is
-/// therefore part of the name.
+/// Returns the path of the pinned XDP link of an interface. The mode of a link cannot be changed,
+/// and is therefore part of the name.
 #[must_use]
 pub(crate) fn link_pin(bpf_dir: &Path, mode: &str, ifindex: u32) -> PathBuf {
     links_dir(bpf_dir).join(format!("xdp-{mode}-{ifindex}"))
@@ -126,7 +126,8 @@ fn detach_others(bpf_dir: &Path, ifindex: u32, keep: Option<&str>) {
     }
 }
 
-/// Attaches the program to an interface in the requested mode. A failure is reported in the returned status.
+/// Attaches the program to an interface in the requested mode. A failure is reported in the
+/// returned status.
 pub(crate) fn attach(
     program: &mut Xdp,
     bpf_dir: &Path,
@@ -134,7 +135,7 @@ pub(crate) fn attach(
     ifindex: u32,
     wanted: XdpPolicy,
 ) -> XdpStatus {
-    let Setup { mode, relays } = match decide(wanted, driver(interface).as_deref()) {
+    let XdpSetup { mode, relays } = match decide(wanted, driver(interface).as_deref()) {
         Ok(decided) => decided,
         Err(reason) => {
             detach_others(bpf_dir, ifindex, None);
@@ -206,7 +207,7 @@ mod tests {
         );
         assert!(matches!(
             decide(XdpPolicy::Auto, Some("mlx5_core")),
-            Ok(Setup {
+            Ok(XdpSetup {
                 mode: XdpMode::Driver,
                 relays: true
             })
@@ -218,14 +219,14 @@ mod tests {
         // Frames on virtual interfaces have partial checksums, which XDP_TX does not complete.
         assert!(matches!(
             decide(XdpPolicy::Native, None),
-            Ok(Setup {
+            Ok(XdpSetup {
                 mode: XdpMode::Driver,
                 relays: false
             })
         ));
         assert!(matches!(
             decide(XdpPolicy::Generic, Some("mlx5_core")),
-            Ok(Setup {
+            Ok(XdpSetup {
                 mode: XdpMode::Skb,
                 relays: false
             })

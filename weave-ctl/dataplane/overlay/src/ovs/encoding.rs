@@ -1,4 +1,5 @@
-//! Keys, masks and actions of Open vSwitch flows as netlink attributes (linux/openvswitch.h). No I/O.
+//! Keys, masks and actions of Open vSwitch flows as netlink attributes (linux/openvswitch.h). No
+//! I/O.
 
 use std::net::IpAddr;
 
@@ -7,7 +8,10 @@ use weave_linux::openvswitch::LOCAL_PORT;
 use weave_linux::openvswitch::genl::Attributes;
 use weave_linux::raw_netlink::{find, find_array};
 
-use super::rules::{Decision, GROUPS, Ingress, Key, Outer, Peers, SHORT_ID_MASK, Tunnel};
+use super::rules::{
+    FlowDecision, GROUPS, IngressPort, OuterHeaders, OvsFlowKey, SHORT_ID_MASK, ShortIdPair,
+    TunnelOutput,
+};
 use crate::sleeve::packet::ETH_LEN;
 
 /// Port number of sleeve's TAP. The number of a VXLAN device is its UDP port.
@@ -51,17 +55,18 @@ const VLAN_TAG: u32 = 0x8100_1000;
 /// Identifier of a flow in the kernel.
 pub(super) type FlowId = [u8; 16];
 
-/// Reads the key of a frame or of a flow; `None` if it has no Ethernet addresses or comes from a foreign port.
-pub(super) fn read_key(key: &[u8]) -> Option<Key> {
+/// Reads the key of a frame or of a flow; `None` if it has no Ethernet addresses or comes from a
+/// foreign port.
+pub(super) fn read_key(key: &[u8]) -> Option<OvsFlowKey> {
     let ingress = match u32::from_ne_bytes(find_array(key, KEY_IN_PORT)?) {
-        LOCAL_PORT => Ingress::Bridge,
-        SLEEVE_PORT => Ingress::Sleeve,
-        port => Ingress::Vxlan(read_outer(key, port.try_into().ok()?)?),
+        LOCAL_PORT => IngressPort::Bridge,
+        SLEEVE_PORT => IngressPort::Sleeve,
+        port => IngressPort::Vxlan(read_outer(key, port.try_into().ok()?)?),
     };
 
     let macs = *find(key, KEY_ETHERNET)?.as_chunks().0.first_chunk()?;
     let tags = [read_tag(key), find(key, KEY_ENCAP).and_then(read_tag)];
-    Some(Key {
+    Some(OvsFlowKey {
         ingress,
         macs: Some(macs),
         tags,
@@ -74,15 +79,15 @@ fn read_tag(key: &[u8]) -> Option<[u16; 2]> {
     (tag[1] != 0).then_some(tag)
 }
 
-fn read_outer(key: &[u8], port: u16) -> Option<Outer> {
+fn read_outer(key: &[u8], port: u16) -> Option<OuterHeaders> {
     let tunnel = find(key, KEY_TUNNEL)?;
     let vni = u64::from_be_bytes(find_array(tunnel, TUNNEL_ID)?) as u32;
 
-    Some(Outer {
+    Some(OuterHeaders {
         port,
         remote: read_address(tunnel, TUNNEL_SRC)?,
         local: read_address(tunnel, TUNNEL_DST)?,
-        peers: Peers {
+        peers: ShortIdPair {
             dst: vni >> 12,
             src: vni & SHORT_ID_MASK,
         },
@@ -100,18 +105,18 @@ fn read_address(tunnel: &[u8], [ipv4, ipv6]: [u16; 2]) -> Option<IpAddr> {
 
 /// Part of a flow's match.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum MatchPart {
     Values,
     Mask,
 }
 
-impl Part {
+impl MatchPart {
     /// Returns this part of a field that has to match exactly.
     fn exact<const N: usize>(self, value: [u8; N]) -> [u8; N] {
         if self == Self::Mask { [0xff; N] } else { value }
     }
 
-    fn tunnel(self, peers: Peers, src: IpAddr, dst: IpAddr, ttl: u8) -> Attributes {
+    fn tunnel(self, peers: ShortIdPair, src: IpAddr, dst: IpAddr, ttl: u8) -> Attributes {
         let vni = u64::from(peers.dst << 12 | peers.src);
         let mut tunnel = Attributes::of(TUNNEL_ID, self.exact(vni.to_be_bytes()));
 
@@ -126,11 +131,11 @@ impl Part {
     }
 
     /// Returns this part of a key.
-    pub(super) fn encode(self, key: &Key) -> Attributes {
+    pub(super) fn encode(self, key: &OvsFlowKey) -> Attributes {
         let mut fields = match self {
             Self::Values => Attributes::default(),
-            // Any EtherType matches. The attribute is present because the kernel refuses a VLAN tag whose content has
-            // an empty mask.
+            // Any EtherType matches. The attribute is present because the kernel refuses a VLAN tag
+            // whose content has an empty mask.
             Self::Mask => Attributes::of(KEY_ETHERTYPE, [0; 2]),
         };
 
@@ -141,9 +146,9 @@ impl Part {
         }
 
         let port = match key.ingress {
-            Ingress::Bridge => LOCAL_PORT,
-            Ingress::Sleeve => SLEEVE_PORT,
-            Ingress::Vxlan(outer) => {
+            IngressPort::Bridge => LOCAL_PORT,
+            IngressPort::Sleeve => SLEEVE_PORT,
+            IngressPort::Vxlan(outer) => {
                 let mark = DECRYPTED_MARK * u32::from(outer.decrypted || self == Self::Mask);
                 let tunnel = self.tunnel(outer.peers, outer.remote, outer.local, outer.ttl);
                 fields = fields
@@ -165,16 +170,19 @@ impl Part {
     }
 }
 
-/// Returns the identifier of a key's flow. It is a hash of the match, so a later daemon recognises the flow unless it
-/// would match other fields.
-pub(super) fn flow_id(key: &Key) -> FlowId {
-    let both = Part::Values.encode(key).with(0, Part::Mask.encode(key));
+/// Returns the identifier of a key's flow. It is a hash of the match, so a later daemon recognises
+/// the flow unless it would match other fields.
+pub(super) fn flow_id(key: &OvsFlowKey) -> FlowId {
+    let both = MatchPart::Values
+        .encode(key)
+        .with(0, MatchPart::Mask.encode(key));
     let hash = ring::digest::digest(&ring::digest::SHA256, both.as_ref());
     hash.as_ref().first_chunk().copied().unwrap_or_default()
 }
 
-/// Returns the actions for a decision. `heartbeats` is the netlink address of the daemon's socket for heartbeats.
-pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attributes {
+/// Returns the actions for a decision. `heartbeats` is the netlink address of the daemon's socket
+/// for heartbeats.
+pub(super) fn actions(key: &OvsFlowKey, decision: &FlowDecision, heartbeats: u32) -> Attributes {
     if decision.to_daemon {
         let socket = Attributes::of(USERSPACE_SOCKET, heartbeats.to_ne_bytes());
         return Attributes::of(USERSPACE, socket);
@@ -182,9 +190,9 @@ pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attrib
 
     let mut actions = match key.ingress {
         _ if decision.is_drop() => Attributes::default(),
-        Ingress::Sleeve if key.tags[0].is_some() => Attributes::of(POP_VLAN, []),
+        IngressPort::Sleeve if key.tags[0].is_some() => Attributes::of(POP_VLAN, []),
         // The mark must not influence routes and firewall rules for the inner packet.
-        Ingress::Vxlan(outer) if outer.decrypted => {
+        IngressPort::Vxlan(outer) if outer.decrypted => {
             let cleared = [0, DECRYPTED_MARK].map(u32::to_ne_bytes);
             Attributes::of(SET_MASKED, Attributes::of(KEY_MARK, cleared.as_flattened()))
         }
@@ -206,8 +214,8 @@ pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attrib
     decision.to_sleeve.into_iter().fold(actions, to_sleeve)
 }
 
-fn to_tunnel(actions: Attributes, tunnel: &Tunnel) -> Attributes {
-    let outer = Part::Values.tunnel(tunnel.peers, tunnel.local, tunnel.remote, tunnel.ttl);
+fn to_tunnel(actions: Attributes, tunnel: &TunnelOutput) -> Attributes {
+    let outer = MatchPart::Values.tunnel(tunnel.peers, tunnel.local, tunnel.remote, tunnel.ttl);
     let Some(mtu) = tunnel.mtu else {
         return to_vxlan(actions, outer, tunnel);
     };
@@ -224,14 +232,14 @@ fn to_tunnel(actions: Attributes, tunnel: &Tunnel) -> Attributes {
 }
 
 /// Appends the actions that set the outer header and send the frame to the tunnel's VXLAN device.
-fn to_vxlan(actions: Attributes, outer: Attributes, tunnel: &Tunnel) -> Attributes {
+fn to_vxlan(actions: Attributes, outer: Attributes, tunnel: &TunnelOutput) -> Attributes {
     actions
         .with(SET, Attributes::of(KEY_TUNNEL, outer))
         .with(OUTPUT, u32::from(tunnel.port).to_ne_bytes())
 }
 
 /// Appends the output to sleeve, with the tags of [`crate::sleeve::FrameSource::Ovs`].
-fn to_sleeve(actions: Attributes, peers: Peers) -> Attributes {
+fn to_sleeve(actions: Attributes, peers: ShortIdPair) -> Attributes {
     actions
         .with(PUSH_VLAN, (VLAN_TAG | peers.src).to_be_bytes())
         .with(PUSH_VLAN, (VLAN_TAG | peers.dst).to_be_bytes())

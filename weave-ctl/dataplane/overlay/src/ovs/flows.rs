@@ -1,8 +1,9 @@
-//! Flow table: the flows that the kernel should have. A frame that matches no flow (a *miss*) adds one, and its source
-//! MAC address is learnt. Changed rules replace or delete flows. Flows and addresses expire unless the kernel's
-//! counters show traffic. No I/O.
+//! Flow table: the flows that the kernel should have. A frame that matches no flow (a *miss*) adds
+//! one, and its source MAC address is learnt. Changed rules replace or delete flows. Flows and
+//! addresses expire unless the kernel's counters show traffic. No I/O.
 //!
-//! The table only records which keys have changed; the module `kernel` writes them out. It also keeps the packet statistics, which include those of deleted flows.
+//! The table only records which keys have changed; the module `kernel` writes them out. It also
+//! keeps the packet statistics, which include those of deleted flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use weave_paths::TrafficSource;
 use weave_types::Now;
 use weave_types::name::ShortId;
 
-use super::quota::Quota;
-use super::rules::{Decision, Key, Location, Rules};
-use crate::forwarding::Tables;
+use super::quota::FlowQuota;
+use super::rules::{FlowDecision, ForwardingRules, LearntLocation, OvsFlowKey};
+use crate::forwarding::ForwardingTables;
 use crate::traffic::tally::{Tallies, Tally};
 
-/// Maximum number of flows that are rewritten when an address moves. Further ones are deleted, so that a sender who moves
-/// an address back and forth has to cause a miss for each of them again.
+/// Maximum number of flows that are rewritten when an address moves. Further ones are deleted, so
+/// that a sender who moves an address back and forth has to cause a miss for each of them again.
 pub(super) const MAX_REWRITES: usize = 64;
 /// Time after which unused flows and MAC addresses are deleted (wire.md 6.9).
 pub(super) const MAX_IDLE: Duration = Duration::from_secs(MacEntry::MAX_AGE_S as u64);
@@ -28,8 +29,8 @@ pub(super) const MAX_IDLE: Duration = Duration::from_secs(MacEntry::MAX_AGE_S as
 pub(super) const SHORT_IDLE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-struct Flow {
-    decision: Decision,
+struct OvsFlow {
+    decision: FlowDecision,
     /// Packets and bytes according to the kernel, as last read.
     used: [u64; 2],
     last_used: Now,
@@ -37,17 +38,18 @@ struct Flow {
 
 /// Statistics of all flows, including deleted ones.
 #[derive(Debug, Default)]
-pub(super) struct Statistics {
+pub(super) struct FlowStatistics {
     /// Numbers of packets by verdict.
     pub verdicts: BTreeMap<&'static str, u64>,
     /// Traffic by short ID of the neighbour.
     pub traffic: BTreeMap<u32, NeighbourTraffic>,
-    /// The sampler's view of `tallies`, which it reads without the lock that is held during netlink calls.
+    /// The sampler's view of `tallies`, which it reads without the lock that is held during netlink
+    /// calls.
     pub meter: Arc<Tallies>,
     tallies: BTreeMap<ShortId, Arc<Tally>>,
 }
 
-impl Statistics {
+impl FlowStatistics {
     pub(super) fn count(&mut self, verdict: &'static str, packets: u64) {
         *self.verdicts.entry(verdict).or_default() += packets;
     }
@@ -66,7 +68,7 @@ impl Statistics {
         )
     }
 
-    fn record(&mut self, decision: &Decision, [packets, bytes]: [u64; 2]) {
+    fn record(&mut self, decision: &FlowDecision, [packets, bytes]: [u64; 2]) {
         // Heartbeats are counted when they reach the daemon.
         if decision.to_daemon {
             return;
@@ -95,37 +97,37 @@ impl Statistics {
 
 /// Flows, and the rules from which they follow.
 #[derive(Debug, Default)]
-pub(super) struct Flows {
-    rules: Rules,
-    flows: BTreeMap<Key, Flow>,
+pub(super) struct OvsFlowTable {
+    rules: ForwardingRules,
+    flows: BTreeMap<OvsFlowKey, OvsFlow>,
     /// Flows by each of their two addresses.
-    by_mac: BTreeSet<(Mac, Key)>,
-    quota: Quota,
+    by_mac: BTreeSet<(Mac, OvsFlowKey)>,
+    quota: FlowQuota,
     /// Flows that have to be written to the kernel, or deleted there.
-    pub changed: BTreeSet<Key>,
+    pub changed: BTreeSet<OvsFlowKey>,
     /// Statistics of the flow table.
-    pub statistics: Statistics,
+    pub statistics: FlowStatistics,
 }
 
-impl Flows {
-    pub(super) fn rules(&self) -> &Rules {
+impl OvsFlowTable {
+    pub(super) fn rules(&self) -> &ForwardingRules {
         &self.rules
     }
 
-    pub(super) fn get(&self, key: &Key) -> Option<&Decision> {
+    pub(super) fn get(&self, key: &OvsFlowKey) -> Option<&FlowDecision> {
         self.flows.get(key).map(|flow| &flow.decision)
     }
 
     /// Handles a frame of `bytes` bytes that has matched no flow, and returns the decision for it.
-    pub(super) fn on_miss(&mut self, now: Now, key: Key, bytes: usize) -> Decision {
+    pub(super) fn on_miss(&mut self, now: Now, key: OvsFlowKey, bytes: usize) -> FlowDecision {
         let decision = self.add(now, key, [0; 2]);
         self.statistics.record(&decision, [1, bytes as u64]);
         decision
     }
 
-    /// Learns the source address of a key, and adds its flow if there is room. `used` are the packets and bytes that
-    /// the flow had under an earlier daemon.
-    pub(super) fn add(&mut self, now: Now, key: Key, used: [u64; 2]) -> Decision {
+    /// Learns the source address of a key, and adds its flow if there is room. `used` are the
+    /// packets and bytes that the flow had under an earlier daemon.
+    pub(super) fn add(&mut self, now: Now, key: OvsFlowKey, used: [u64; 2]) -> FlowDecision {
         let key = self.rules.widen(key);
         if let Some((mac, peer)) = self.rules.decide(&key).source {
             self.learn(now, mac, peer);
@@ -137,10 +139,11 @@ impl Flows {
         // Unknown hosts must not reach the socket for heartbeats.
         let is_from_unknown_host = decision.to_daemon && decision.from.is_none();
         if self.flows.contains_key(&key) {
-            // A miss for a known flow means that another program may have deleted it, so write it again.
+            // A miss for a known flow means that another program may have deleted it, so write it
+            // again.
             self.changed.insert(key);
         } else if !is_from_unknown_host {
-            let flow = Flow {
+            let flow = OvsFlow {
                 decision: decision.clone(),
                 used,
                 last_used: now,
@@ -152,7 +155,7 @@ impl Flows {
     }
 
     /// Adds a flow if there is room.
-    fn insert(&mut self, key: Key, flow: Flow) {
+    fn insert(&mut self, key: OvsFlowKey, flow: OvsFlow) {
         if !self.quota.take(&key, &flow.decision) {
             return;
         }
@@ -163,7 +166,7 @@ impl Flows {
         self.changed.insert(key);
     }
 
-    fn remove(&mut self, key: Key) -> Option<Flow> {
+    fn remove(&mut self, key: OvsFlowKey) -> Option<OvsFlow> {
         let flow = self.flows.remove(&key)?;
         self.quota.release(&key, &flow.decision);
         for mac in key.macs.into_iter().flatten() {
@@ -174,14 +177,15 @@ impl Flows {
         Some(flow)
     }
 
-    /// Records the location of an address. An address that has moved is taken over at once (wire.md 12.8).
+    /// Records the location of an address. An address that has moved is taken over at once (wire.md
+    /// 12.8).
     fn learn(&mut self, now: Now, mac: Mac, peer: Option<u32>) {
         let macs = &mut self.rules.macs;
         if macs.len() >= MAX_MACS as usize && !macs.contains_key(&mac) {
             return self.statistics.count("macs_full", 1);
         }
 
-        let location = Location {
+        let location = LearntLocation {
             peer,
             last_seen: now,
         };
@@ -195,16 +199,18 @@ impl Flows {
     }
 
     fn revalidate_address(&mut self, mac: Mac) {
-        let flows = self.by_mac.range((mac, Key::default())..);
+        let flows = self.by_mac.range((mac, OvsFlowKey::default())..);
         let keys = flows.map_while(|(other, key)| (*other == mac).then_some(*key));
         self.revalidate(keys.collect(), MAX_REWRITES);
     }
 
-    /// Brings flows into line with the rules. Outdated flows are deleted unless they are among the first `max_rewrites`.
-    fn revalidate(&mut self, keys: Vec<Key>, max_rewrites: usize) {
+    /// Brings flows into line with the rules. Outdated flows are deleted unless they are among the
+    /// first `max_rewrites`.
+    fn revalidate(&mut self, keys: Vec<OvsFlowKey>, max_rewrites: usize) {
         for (index, key) in keys.into_iter().enumerate() {
             let decision = self.rules.decide(&key);
-            // The flow of a source that has moved away is deleted, so that a miss shows when the source comes back.
+            // The flow of a source that has moved away is deleted, so that a miss shows when the
+            // source comes back.
             let hides_move = decision
                 .source
                 .is_some_and(|(mac, peer)| self.rules.locate(mac) != Some(peer));
@@ -214,7 +220,7 @@ impl Flows {
                 && let Some(flow) = self.remove(key)
                 && index < max_rewrites
             {
-                self.insert(key, Flow { decision, ..flow });
+                self.insert(key, OvsFlow { decision, ..flow });
             }
         }
     }
@@ -227,14 +233,15 @@ impl Flows {
     }
 
     pub(super) fn set_short_id(&mut self, id: u32) {
-        // The keys of the flows depend on this host's ID: see `Rules::widen`.
+        // The keys of the flows depend on this host's ID: see `ForwardingRules::widen`.
         if std::mem::replace(&mut self.rules.own_id, id) != id {
             self.clear();
         }
     }
 
-    /// Replaces the tables. MAC addresses follow their peer to a new short ID, and are deleted with it.
-    pub(super) fn set_tables(&mut self, tables: &Tables) {
+    /// Replaces the tables. MAC addresses follow their peer to a new short ID, and are deleted with
+    /// it.
+    pub(super) fn set_tables(&mut self, tables: &ForwardingTables) {
         if self.rules.tables == *tables {
             return;
         }
@@ -271,7 +278,7 @@ impl Flows {
     }
 
     /// Handles the numbers of packets and bytes that the kernel has counted for a flow.
-    pub(super) fn on_counters(&mut self, now: Now, key: &Key, used: [u64; 2]) {
+    pub(super) fn on_counters(&mut self, now: Now, key: &OvsFlowKey, used: [u64; 2]) {
         let Some(flow) = self.flows.get_mut(key) else {
             return;
         };

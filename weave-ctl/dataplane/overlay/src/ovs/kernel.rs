@@ -1,38 +1,40 @@
-//! Keeps the kernel's Open vSwitch flows equal to the flow table, and forwards the frames that have missed them.
+//! Keeps the kernel's Open vSwitch flows equal to the flow table, and forwards the frames that have
+//! missed them.
 
 use std::collections::HashMap;
 use std::io;
 use std::time::{Duration, Instant};
 
 use weave_common::{Heartbeat, host_ip};
-use weave_linux::openvswitch::{Client, FlowKeys};
-use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_linux::openvswitch::{FlowKeys, OvsClient};
+use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 use weave_types::Now;
 
-use super::Status;
-use super::encoding::{FlowId, Part, actions, flow_id, read_key};
-use super::flows::Flows;
-use super::rules::{Ingress, Key, Outer};
+use super::OvsDatapathStatus;
+use super::encoding::{FlowId, MatchPart, actions, flow_id, read_key};
+use super::flows::OvsFlowTable;
+use super::rules::{IngressPort, OuterHeaders, OvsFlowKey};
 use crate::sleeve::packet::ETH_LEN;
 
-/// Limit of heartbeats that are passed to the daemon's loop: of each neighbour, and of all unknown hosts together.
-const HEARTBEAT_RATE: Rate = Rate {
+/// Limit of heartbeats that are passed to the daemon's loop: of each neighbour, and of all unknown
+/// hosts together.
+const HEARTBEAT_RATE: RefillRate = RefillRate {
     burst: 100,
     every: Duration::from_millis(10),
 };
 
 /// State that the daemon's loop shares with the thread for upcalls.
-pub(super) struct Kernel {
+pub(super) struct KernelFlows {
     /// Netlink client of the datapath.
-    pub client: Client,
+    pub client: OvsClient,
     /// Flows that the daemon keeps in the datapath.
-    pub flows: Flows,
+    pub flows: OvsFlowTable,
     /// State for reports, with the latest failure.
-    pub status: Status,
+    pub status: OvsDatapathStatus,
     /// Whether flows that could not be deleted may still forward frames.
     pub has_stale_flows: bool,
     /// Flows that were written to the kernel.
-    written: HashMap<FlowId, Key>,
+    written: HashMap<FlowId, OvsFlowKey>,
     /// Netlink address of the socket for heartbeats.
     heartbeats: u32,
     /// Limits of heartbeats, by short ID of the neighbour.
@@ -40,12 +42,12 @@ pub(super) struct Kernel {
     start: Instant,
 }
 
-impl Kernel {
-    pub(super) fn new(client: Client, heartbeats: u32) -> Self {
+impl KernelFlows {
+    pub(super) fn new(client: OvsClient, heartbeats: u32) -> Self {
         Self {
             client,
-            flows: Flows::default(),
-            status: Status::default(),
+            flows: OvsFlowTable::default(),
+            status: OvsDatapathStatus::default(),
             written: HashMap::new(),
             heartbeats,
             senders: HashMap::new(),
@@ -58,7 +60,7 @@ impl Kernel {
         self.start.elapsed()
     }
 
-    /// Writes the changes of the flow table. [`Kernel::read_back`] repeats those that fail.
+    /// Writes the changes of the flow table. [`KernelFlows::read_back`] repeats those that fail.
     pub(super) fn write(&mut self) -> io::Result<()> {
         let mut result = Ok(());
         for key in std::mem::take(&mut self.flows.changed) {
@@ -71,8 +73,8 @@ impl Kernel {
 
             self.written.insert(id, key);
             let actions = actions(&key, decision, self.heartbeats);
-            let values = Part::Values.encode(&key);
-            let mask = Part::Mask.encode(&key);
+            let values = MatchPart::Values.encode(&key);
+            let mask = MatchPart::Mask.encode(&key);
 
             let put = self.client.put_flow(&id, &values, &mask, &actions);
             if put.is_err() {
@@ -98,11 +100,11 @@ impl Kernel {
         result
     }
 
-    /// Takes over the flows of an earlier daemon, and the MAC addresses in them, and deletes all other flows. Returns
-    /// the number of adopted flows.
+    /// Takes over the flows of an earlier daemon, and the MAC addresses in them, and deletes all
+    /// other flows. Returns the number of adopted flows.
     pub(super) fn adopt(&mut self) -> io::Result<usize> {
         let listed = self.client.flows(FlowKeys::Include)?;
-        let mut ours: Vec<(Key, [u64; 2])> = Vec::new();
+        let mut ours: Vec<(OvsFlowKey, [u64; 2])> = Vec::new();
         for flow in listed {
             let key = read_key(&flow.key).map(|key| self.flows.rules().widen(key));
             match key.filter(|key| flow.id == flow_id(key)) {
@@ -111,9 +113,9 @@ impl Kernel {
             }
         }
 
-        // If an address is the source both here and at a peer, the peer's is forged. The flow that is added last
-        // decides its location, so flows from the bridge come last.
-        ours.sort_by_key(|(key, _)| key.ingress == Ingress::Bridge);
+        // If an address is the source both here and at a peer, the peer's is forged. The flow that
+        // is added last decides its location, so flows from the bridge come last.
+        ours.sort_by_key(|(key, _)| key.ingress == IngressPort::Bridge);
         for (key, used) in &ours {
             self.flows.add(self.now(), *key, *used);
             self.flows.changed.insert(*key);
@@ -122,7 +124,8 @@ impl Kernel {
         Ok(ours.len())
     }
 
-    /// Reads all flows: takes their counters, restores missing flows, and deletes foreign and unused ones.
+    /// Reads all flows: takes their counters, restores missing flows, and deletes foreign and
+    /// unused ones.
     pub(super) fn read_back(&mut self) -> io::Result<()> {
         self.status.lookups = self.client.check()?;
 
@@ -147,8 +150,9 @@ impl Kernel {
         result.and(self.write())
     }
 
-    /// Handles a frame that the kernel has passed up, with the attributes of its key. `is_miss`: the frame has matched
-    /// no flow. A valid heartbeat is returned; other frames are forwarded or dropped according to the rules.
+    /// Handles a frame that the kernel has passed up, with the attributes of its key. `is_miss`:
+    /// the frame has matched no flow. A valid heartbeat is returned; other frames are forwarded or
+    /// dropped according to the rules.
     pub(super) fn on_upcall(
         &mut self,
         key: &[u8],
@@ -169,7 +173,7 @@ impl Kernel {
         let _repeated_later = self.write();
 
         if decision.to_daemon
-            && let Ingress::Vxlan(outer) = key.ingress
+            && let IngressPort::Vxlan(outer) = key.ingress
         {
             let limit = self
                 .senders
@@ -186,7 +190,7 @@ impl Kernel {
         }
 
         if !decision.is_drop() {
-            let values = Part::Values.encode(&key);
+            let values = MatchPart::Values.encode(&key);
             let actions = actions(&key, &decision, self.heartbeats);
             if self.client.execute(frame, &values, &actions).is_err() {
                 self.flows.statistics.count("drop_error", 1);
@@ -198,7 +202,7 @@ impl Kernel {
 }
 
 /// Reads a heartbeat (wire.md 8.6).
-fn read_heartbeat(outer: &Outer, frame: &[u8]) -> Option<Heartbeat> {
+fn read_heartbeat(outer: &OuterHeaders, frame: &[u8]) -> Option<Heartbeat> {
     let (uid, rest) = frame.strip_prefix(&[0; ETH_LEN])?.split_first_chunk()?;
     Some(Heartbeat {
         conn_uid: u64::from_be_bytes(*uid),

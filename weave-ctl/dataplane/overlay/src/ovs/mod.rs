@@ -1,8 +1,9 @@
-//! Open vSwitch as a back end of the fast path (docs/reference/ovs.md): the kernel's module, without `ovs-vswitchd`.
+//! Open vSwitch as a back end of the fast path (docs/reference/ovs.md): the kernel's module,
+//! without `ovs-vswitchd`.
 //!
-//! `rules` decides what happens to a frame, and `flows` stores these decisions within the limits of `quota`; these
-//! three modules do no I/O. `kernel` writes the flows to the kernel, in the format of `encoding`. The thread in
-//! `upcalls` receives the frames for which the kernel has no flow.
+//! `rules` decides what happens to a frame, and `flows` stores these decisions within the limits of
+//! `quota`; these three modules do no I/O. `kernel` writes the flows to the kernel, in the format
+//! of `encoding`. The thread in `upcalls` receives the frames for which the kernel has no flow.
 
 mod encoding;
 mod flows;
@@ -23,15 +24,15 @@ use anyhow::{Context as _, Result, ensure};
 use weave_common::{Counters, Heartbeat, MAX_PORTS, NeighbourTraffic, NextHop};
 use weave_linux::Mac;
 use weave_linux::openvswitch::devices::DATAPATH;
-use weave_linux::openvswitch::{Client, Lookups, Upcalls};
+use weave_linux::openvswitch::{LookupCounters, OvsClient, UpcallSocket};
 
 use crate::backend::{Backend, LearntMac};
 use crate::fastdp::datapath::{Datapath, DatapathError, vxlan_name};
-use crate::forwarding::Tables;
-use crate::traffic::Meter;
-use kernel::Kernel;
+use crate::forwarding::ForwardingTables;
+use crate::traffic::TrafficMeter;
+use kernel::KernelFlows;
 pub use quota::MAX_FLOWS;
-use upcalls::{Queue, Receiver, Thread};
+use upcalls::{UpcallQueue, UpcallReceiver, UpcallThread};
 
 /// Context of errors.
 const CANNOT_WRITE: &str = "cannot write the flows of Open vSwitch";
@@ -41,11 +42,11 @@ pub type OnHeartbeat = Box<dyn Fn(Heartbeat) + Send + Sync>;
 
 /// State of the datapath.
 #[derive(Debug, Clone, Default)]
-pub struct Status {
+pub struct OvsDatapathStatus {
     /// Number of flows.
     pub flows: usize,
     /// The kernel's counts of flow hits, misses and lost packets.
-    pub lookups: Lookups,
+    pub lookups: LookupCounters,
     /// Number of times that a socket for upcalls has overflowed.
     pub overflows: u64,
     /// Number of flows that another program had deleted or added.
@@ -56,12 +57,12 @@ pub struct Status {
 
 /// Controller of the datapath. The flows stay in the kernel when it is dropped.
 pub struct OpenVswitch {
-    kernel: Arc<Mutex<Kernel>>,
-    /// Netlink addresses of the sockets, in the order of [`Queue`].
+    kernel: Arc<Mutex<KernelFlows>>,
+    /// Netlink addresses of the sockets, in the order of [`UpcallQueue`].
     queues: [u32; 4],
     /// State of the thread until the first tables start it.
-    receiver: Option<Receiver>,
-    thread: Option<Thread>,
+    receiver: Option<UpcallReceiver>,
+    thread: Option<UpcallThread>,
     programs: Result<Datapath, String>,
     vxlans: BTreeMap<u16, u32>,
     hops_file: PathBuf,
@@ -69,33 +70,35 @@ pub struct OpenVswitch {
     hops: BTreeMap<u32, NextHop>,
 }
 
-/// Locks the shared state. Poisoning is ignored, because the next [`Kernel::read_back`] corrects the kernel's flows.
-fn lock(kernel: &Mutex<Kernel>) -> MutexGuard<'_, Kernel> {
+/// Locks the shared state. Poisoning is ignored, because the next [`KernelFlows::read_back`]
+/// corrects the kernel's flows.
+fn lock(kernel: &Mutex<KernelFlows>) -> MutexGuard<'_, KernelFlows> {
     kernel.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl OpenVswitch {
-    /// Creates the controller. `programs` check packets, if this host permits BPF. `run_dir` is the directory for runtime
-    /// files, from which the next hops of an earlier daemon are read if it `adopts` that daemon's datapath.
+    /// Creates the controller. `programs` check packets, if this host permits BPF. `run_dir` is the
+    /// directory for runtime files, from which the next hops of an earlier daemon are read if it
+    /// `adopts` that daemon's datapath.
     ///
     /// # Errors
     /// Fails if sockets cannot be opened.
     pub fn new(
-        client: Client,
+        client: OvsClient,
         programs: Result<Datapath, String>,
         run_dir: &Path,
         adopts: bool,
         on_heartbeat: OnHeartbeat,
     ) -> Result<Self> {
         let sockets = [
-            Upcalls::open()?,
-            Upcalls::open()?,
-            Upcalls::open()?,
-            Upcalls::open()?,
+            UpcallSocket::open()?,
+            UpcallSocket::open()?,
+            UpcallSocket::open()?,
+            UpcallSocket::open()?,
         ];
-        let queues = sockets.each_ref().map(Upcalls::address);
-        let heartbeats = queues[Queue::Heartbeats as usize];
-        let kernel = Arc::new(Mutex::new(Kernel::new(client, heartbeats)));
+        let queues = sockets.each_ref().map(UpcallSocket::address);
+        let heartbeats = queues[UpcallQueue::Heartbeats as usize];
+        let kernel = Arc::new(Mutex::new(KernelFlows::new(client, heartbeats)));
 
         let hops_file = run_dir.join(saved::FILE_NAME);
         if !adopts {
@@ -105,7 +108,7 @@ impl OpenVswitch {
         Ok(Self {
             kernel: Arc::clone(&kernel),
             queues,
-            receiver: Some(Receiver {
+            receiver: Some(UpcallReceiver {
                 sockets,
                 kernel,
                 on_heartbeat,
@@ -120,20 +123,20 @@ impl OpenVswitch {
 
     /// Returns the state of the datapath.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> OvsDatapathStatus {
         lock(&self.kernel).status.clone()
     }
 
     /// Returns the counts of frames, for one sampler.
     #[must_use]
-    pub fn meter(&self) -> Box<dyn Meter> {
+    pub fn meter(&self) -> Box<dyn TrafficMeter> {
         Box::new(Arc::clone(&lock(&self.kernel).flows.statistics.meter))
     }
 
-    fn set_port(&self, number: u32, name: &str, ifindex: u32, queue: Queue) -> Result<()> {
+    fn set_port(&self, number: u32, name: &str, ifindex: u32, queue: UpcallQueue) -> Result<()> {
         let client = &mut lock(&self.kernel).client;
         client
-            .direct_misses(self.queues[Queue::Bridge as usize])
+            .direct_misses(self.queues[UpcallQueue::Bridge as usize])
             .and_then(|()| client.set_port(number, name, ifindex, self.queues[queue as usize]))
             .with_context(|| format!("cannot add {name} to the Open vSwitch datapath {DATAPATH}"))
     }
@@ -157,7 +160,7 @@ impl Backend for OpenVswitch {
         let has_room = self.vxlans.len() < MAX_PORTS || self.vxlans.contains_key(&port);
         ensure!(has_room, DatapathError::TooManyPorts(port));
 
-        self.set_port(port.into(), name, ifindex, Queue::Vxlan)?;
+        self.set_port(port.into(), name, ifindex, UpcallQueue::Vxlan)?;
         self.vxlans.insert(port, ifindex);
         if let Ok(programs) = &mut self.programs {
             programs.set_vxlan_ports(self.vxlans.keys().copied().collect())?;
@@ -171,7 +174,7 @@ impl Backend for OpenVswitch {
     }
 
     fn set_sleeve(&mut self, name: &str, ifindex: u32) -> Result<()> {
-        self.set_port(encoding::SLEEVE_PORT, name, ifindex, Queue::Sleeve)
+        self.set_port(encoding::SLEEVE_PORT, name, ifindex, UpcallQueue::Sleeve)
     }
 
     fn set_short_id(&mut self, id: u16) -> Result<()> {
@@ -190,7 +193,7 @@ impl Backend for OpenVswitch {
         Ok(self.hops.clone())
     }
 
-    fn apply(&mut self, tables: &Tables) -> Result<()> {
+    fn apply(&mut self, tables: &ForwardingTables) -> Result<()> {
         let mut kernel = lock(&self.kernel);
         kernel.flows.set_tables(tables);
 
@@ -222,9 +225,9 @@ impl Backend for OpenVswitch {
         }
 
         if let Ok(programs) = &mut self.programs {
-            programs.apply(&Tables {
+            programs.apply(&ForwardingTables {
                 senders: tables.senders.clone(),
-                ..Tables::default()
+                ..ForwardingTables::default()
             })?;
         }
 
@@ -235,16 +238,20 @@ impl Backend for OpenVswitch {
         self.receiver = None;
         self.thread = None;
 
-        // The ports are pointed to netlink address 0. Otherwise any local user could bind the address of a closed
-        // socket, and receive the frames that match no flow.
+        // The ports are pointed to netlink address 0. Otherwise any local user could bind the
+        // address of a closed socket, and receive the frames that match no flow.
         self.queues = [0; 4];
         for (port, ifindex) in &self.vxlans {
-            let _maybe_deleted =
-                self.set_port((*port).into(), &vxlan_name(*port), *ifindex, Queue::Vxlan);
+            let _maybe_deleted = self.set_port(
+                (*port).into(),
+                &vxlan_name(*port),
+                *ifindex,
+                UpcallQueue::Vxlan,
+            );
         }
 
         lock(&self.kernel).flows.clear();
-        self.apply(&Tables::default())?;
+        self.apply(&ForwardingTables::default())?;
 
         // The kernel may also have flows that were never adopted, or whose deletion has failed.
         match lock(&self.kernel).read_back() {
@@ -254,7 +261,8 @@ impl Backend for OpenVswitch {
     }
 
     fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
-        // A flow that could not be deleted may still use a former next hop, whose encryption the caller would remove.
+        // A flow that could not be deleted may still use a former next hop, whose encryption the
+        // caller would remove.
         ensure!(
             !lock(&self.kernel).has_stale_flows,
             "outdated flows of Open vSwitch are not deleted yet"

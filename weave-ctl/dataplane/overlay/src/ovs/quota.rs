@@ -1,26 +1,27 @@
-//! Quotas in the Open vSwitch flow table. Unknown senders and containers can cause any number of some kinds of flows,
-//! and must not displace the other kinds. No I/O.
+//! Quotas in the Open vSwitch flow table. Unknown senders and containers can cause any number of
+//! some kinds of flows, and must not displace the other kinds. No I/O.
 
-use super::rules::{Decision, GROUPS, Ingress, Key};
+use super::rules::{FlowDecision, GROUPS, IngressPort, OvsFlowKey};
 
 /// Maximum number of flows. The daemon itself forwards the frames of further ones.
 pub const MAX_FLOWS: usize = 65536;
 
 /// Kind of flows that has its own share.
 #[derive(Clone, Copy)]
-enum Class {
+enum FlowClass {
     /// Frames between known addresses, broadcasts, and relayed frames.
     Ordinary,
-    /// Frames with a field that a container is free to vary: an unknown or multicast destination, or a VLAN tag.
+    /// Frames with a field that a container is free to vary: an unknown or multicast destination,
+    /// or a VLAN tag.
     HighCardinality,
     Heartbeats,
     Dropped,
 }
 
-impl Class {
-    fn classify(key: &Key, decision: &Decision) -> Self {
+impl FlowClass {
+    fn classify(key: &OvsFlowKey, decision: &FlowDecision) -> Self {
         // The first tag of a frame from sleeve names its peer.
-        let is_tagged = key.tags[usize::from(key.ingress == Ingress::Sleeve)].is_some();
+        let is_tagged = key.tags[usize::from(key.ingress == IngressPort::Sleeve)].is_some();
 
         if decision.is_drop() {
             Self::Dropped
@@ -45,18 +46,18 @@ impl Class {
 }
 
 /// Returns the room that a flow takes. Each tunnel of a flood needs memory in the kernel.
-fn weight(decision: &Decision) -> usize {
+fn weight(decision: &FlowDecision) -> usize {
     1 + decision.tunnels.len() / 4
 }
 
 /// Room that the flows of each class take.
 #[derive(Debug, Default)]
-pub(super) struct Quota([usize; 4]);
+pub(super) struct FlowQuota([usize; 4]);
 
-impl Quota {
+impl FlowQuota {
     /// Takes the room for a flow. Returns false if its share is full.
-    pub(super) fn take(&mut self, key: &Key, decision: &Decision) -> bool {
-        let class = Class::classify(key, decision);
+    pub(super) fn take(&mut self, key: &OvsFlowKey, decision: &FlowDecision) -> bool {
+        let class = FlowClass::classify(key, decision);
         let fits = self.0[class as usize] + weight(decision) <= class.share();
         if fits {
             self.0[class as usize] += weight(decision);
@@ -64,13 +65,13 @@ impl Quota {
         fits
     }
 
-    pub(super) fn release(&mut self, key: &Key, decision: &Decision) {
-        self.0[Class::classify(key, decision) as usize] -= weight(decision);
+    pub(super) fn release(&mut self, key: &OvsFlowKey, decision: &FlowDecision) {
+        self.0[FlowClass::classify(key, decision) as usize] -= weight(decision);
     }
 
     /// Returns whether the share of a flow is more than three quarters full.
-    pub(super) fn is_nearly_full(&self, key: &Key, decision: &Decision) -> bool {
-        let class = Class::classify(key, decision);
+    pub(super) fn is_nearly_full(&self, key: &OvsFlowKey, decision: &FlowDecision) -> bool {
+        let class = FlowClass::classify(key, decision);
         self.0[class as usize] > class.share() * 3 / 4
     }
 }

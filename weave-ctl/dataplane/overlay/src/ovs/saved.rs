@@ -1,5 +1,6 @@
-//! State file with the next hop to each peer, so that a restarted daemon can keep the kernel's Open vSwitch flows until
-//! it has reconnected. Each line has short ID, flags, neighbour, MTU, remote address with port, and local address.
+//! State file with the next hop to each peer, so that a restarted daemon can keep the kernel's Open
+//! vSwitch flows until it has reconnected. Each line has short ID, flags, neighbour, MTU, remote
+//! address with port, and local address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -4,12 +4,12 @@
 use std::net::IpAddr;
 
 use proptest::prelude::*;
-use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, MAX_MACS, Sender, host_ip};
+use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, MAX_MACS, VxlanSender, host_ip};
 use weave_types::Now;
 
-use super::encoding::{Part, read_key};
-use super::flows::{Flows, MAX_IDLE, MAX_REWRITES, SHORT_IDLE};
-use super::rules::{Ingress, Key, Outer, Peers};
+use super::encoding::{MatchPart, read_key};
+use super::flows::{MAX_IDLE, MAX_REWRITES, OvsFlowTable, SHORT_IDLE};
+use super::rules::{IngressPort, OuterHeaders, OvsFlowKey, ShortIdPair};
 use super::*;
 use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
 
@@ -31,8 +31,8 @@ fn ip(peer: u32) -> IpAddr {
 }
 
 /// Returns the tables of the centre of a star.
-fn tables() -> Tables {
-    let mut tables = Tables::default();
+fn tables() -> ForwardingTables {
+    let mut tables = ForwardingTables::default();
 
     for (via, flags, mark) in [
         (PLAIN, 0, 0),
@@ -52,7 +52,7 @@ fn tables() -> Tables {
         );
         tables.senders.insert(
             remote_ip,
-            Sender {
+            VxlanSender {
                 ifindex: 1,
                 short_id: via,
                 mark,
@@ -74,28 +74,28 @@ fn tables() -> Tables {
     tables
 }
 
-fn flows() -> Flows {
-    let mut flows = Flows::default();
+fn flows() -> OvsFlowTable {
+    let mut flows = OvsFlowTable::default();
     flows.set_short_id(OWN);
     flows.set_tables(&tables());
     flows.set_container_macs(&[mac(OWN)].into());
     flows
 }
 
-fn local(src: Mac, dst: Mac) -> Key {
-    Key {
+fn local(src: Mac, dst: Mac) -> OvsFlowKey {
+    OvsFlowKey {
         macs: Some([src, dst]),
-        ..Key::default()
+        ..OvsFlowKey::default()
     }
 }
 
 /// Returns the key of a frame from `peer` for this host, after `change` of its outer headers.
-fn vxlan(peer: u32, src: Mac, dst: Mac, change: fn(&mut Outer)) -> Key {
-    let mut outer = Outer {
+fn vxlan(peer: u32, src: Mac, dst: Mac, change: fn(&mut OuterHeaders)) -> OvsFlowKey {
+    let mut outer = OuterHeaders {
         port: 6784,
         remote: ip(peer),
         local: ip(OWN),
-        peers: Peers {
+        peers: ShortIdPair {
             dst: OWN,
             src: peer,
         },
@@ -103,23 +103,23 @@ fn vxlan(peer: u32, src: Mac, dst: Mac, change: fn(&mut Outer)) -> Key {
         decrypted: peer == ENCRYPTED,
     };
     change(&mut outer);
-    Key {
-        ingress: Ingress::Vxlan(outer),
+    OvsFlowKey {
+        ingress: IngressPort::Vxlan(outer),
         ..local(src, dst)
     }
 }
 
-fn sleeve(flags: u16) -> Key {
+fn sleeve(flags: u16) -> OvsFlowKey {
     let tags = [Some([0x8100, 0x1000 | flags | ON_SLEEVE as u16]), None];
-    Key {
-        ingress: Ingress::Sleeve,
+    OvsFlowKey {
+        ingress: IngressPort::Sleeve,
         tags,
         ..local(mac(ON_SLEEVE), ALL)
     }
 }
 
 /// Describes a flow by its verdict and outputs; tunnels as neighbour/TTL.
-fn outputs(flows: &Flows, key: Key) -> String {
+fn outputs(flows: &OvsFlowTable, key: OvsFlowKey) -> String {
     let Some(decision) = flows.get(&flows.rules().widen(key)) else {
         return "no flow".to_owned();
     };
@@ -181,7 +181,7 @@ fn frames_are_delivered_flooded_relayed_and_refused() {
     for (key, expected) in cases {
         flows.on_miss(START, key, 100);
         assert_eq!(outputs(&flows, key), expected, "{key:?}");
-        assert_eq!(read_key(Part::Values.encode(&key).as_ref()), Some(key));
+        assert_eq!(read_key(MatchPart::Values.encode(&key).as_ref()), Some(key));
     }
 }
 
@@ -205,7 +205,7 @@ fn flows_follow_an_address_and_its_peer() {
     flows.set_tables(&renumbered);
     assert_eq!(outputs(&flows, out), "bridge_out 8/64");
 
-    flows.set_tables(&Tables::default());
+    flows.set_tables(&ForwardingTables::default());
     assert_eq!(outputs(&flows, out), "flood");
     assert_eq!(outputs(&flows, back(PLAIN)), "drop_unknown_sender");
 }
@@ -263,7 +263,7 @@ fn varied_destinations_and_tags_leave_room_for_other_flows() {
     for number in 10..MAX_FLOWS as u32 / 4 {
         let tags = [Some([0x8100, number as u16]), None];
         flows.on_miss(START, local(mac(OWN), mac(number)), 100);
-        flows.on_miss(START, Key { tags, ..idle }, 100);
+        flows.on_miss(START, OvsFlowKey { tags, ..idle }, 100);
     }
     assert_eq!(flows.changed.len(), 1 + MAX_FLOWS / 8);
 
@@ -333,8 +333,8 @@ proptest! {
 
 #[test]
 fn the_rules_decide_by_the_table() {
-    use crate::decision_tests::{self as table, Fate, Origin};
-    let mut rules = rules::Rules {
+    use crate::decision_tests::{self as table, FrameFate, FrameOrigin};
+    let mut rules = rules::ForwardingRules {
         own_id: table::OWN.into(),
         tables: table::tables(),
         interfaces: table::CONTAINERS.into(),
@@ -343,12 +343,12 @@ fn the_rules_decide_by_the_table() {
 
     table::check(|origin, macs| {
         let ingress = match origin {
-            Origin::Container => Ingress::Bridge,
-            Origin::Neighbour(via, src, dst) => Ingress::Vxlan(Outer {
+            FrameOrigin::Container => IngressPort::Bridge,
+            FrameOrigin::Neighbour(via, src, dst) => IngressPort::Vxlan(OuterHeaders {
                 port: table::PORT,
                 remote: table::address(via).into(),
                 local: table::address(table::OWN).into(),
-                peers: Peers {
+                peers: ShortIdPair {
                     dst: dst.into(),
                     src: src.into(),
                 },
@@ -357,15 +357,15 @@ fn the_rules_decide_by_the_table() {
             }),
         };
 
-        let decision = rules.decide(&rules.widen(Key {
+        let decision = rules.decide(&rules.widen(OvsFlowKey {
             ingress,
             macs: Some(macs),
-            ..Key::default()
+            ..OvsFlowKey::default()
         }));
         if let Some((mac, peer)) = decision.source {
             rules.macs.insert(
                 mac,
-                rules::Location {
+                rules::LearntLocation {
                     peer,
                     last_seen: Now::ZERO,
                 },
@@ -374,11 +374,11 @@ fn the_rules_decide_by_the_table() {
 
         match &decision.tunnels[..] {
             // The bridge delivers between local containers, and the datapath gets only a copy.
-            _ if decision.verdict == "drop_local_destination" => Fate::Local,
-            _ if decision.is_drop() => Fate::Dropped,
-            [_, ..] if decision.is_flood() => Fate::Flooded,
-            [only] => Fate::Sent(only.via as u8, only.peers.src as u8, only.peers.dst as u8),
-            [] if decision.to_bridge => Fate::Local,
+            _ if decision.verdict == "drop_local_destination" => FrameFate::Local,
+            _ if decision.is_drop() => FrameFate::Dropped,
+            [_, ..] if decision.is_flood() => FrameFate::Flooded,
+            [only] => FrameFate::Sent(only.via as u8, only.peers.src as u8, only.peers.dst as u8),
+            [] if decision.to_bridge => FrameFate::Local,
             _ => panic!("{decision:?}"),
         }
     });

@@ -1,4 +1,5 @@
-//! Thread that receives the upcalls of Open vSwitch (flow misses and heartbeats), and reads the flows back.
+//! Thread that receives the upcalls of Open vSwitch (flow misses and heartbeats), and reads the
+//! flows back.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsFd, AsRawFd};
@@ -6,26 +7,29 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use weave_linux::openvswitch::Upcalls;
+use weave_linux::openvswitch::UpcallSocket;
 use weave_paths::SAMPLE_INTERVAL;
 
-use super::kernel::Kernel;
+use super::kernel::KernelFlows;
 use super::{OnHeartbeat, lock};
 
 /// Maximum number of upcalls from one socket before the others have their turn.
 const BATCH: usize = 64;
-/// If serving all sockets once takes longer than this, the thread pauses as in a flood, however few upcalls there were.
+/// If serving all sockets once takes longer than this, the thread pauses as in a flood, however few
+/// upcalls there were.
 const LONG_TURN: Duration = Duration::from_millis(5);
 /// Interval at which the flows are read back while no frames are sent.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum pause after reading back, as a multiple of its duration. Large tables are read less often.
+/// Minimum pause after reading back, as a multiple of its duration. Large tables are read less
+/// often.
 const READ_BACK_PAUSE_FACTOR: u32 = 50;
 /// Maximum of that pause.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-/// Sources of upcalls. Each has its own socket, so that a flood from one does not displace the others.
+/// Sources of upcalls. Each has its own socket, so that a flood from one does not displace the
+/// others.
 #[derive(Clone, Copy)]
-pub(super) enum Queue {
+pub(super) enum UpcallQueue {
     Heartbeats,
     Bridge,
     Sleeve,
@@ -33,19 +37,19 @@ pub(super) enum Queue {
 }
 
 /// State of the thread.
-pub(super) struct Receiver {
-    /// Sockets in the order of [`Queue`].
-    pub sockets: [Upcalls; 4],
+pub(super) struct UpcallReceiver {
+    /// Sockets in the order of [`UpcallQueue`].
+    pub sockets: [UpcallSocket; 4],
     /// Datapath state, shared with the backend.
-    pub kernel: Arc<Mutex<Kernel>>,
+    pub kernel: Arc<Mutex<KernelFlows>>,
     /// Called for each received heartbeat.
     pub on_heartbeat: OnHeartbeat,
 }
 
 /// Running thread, which ends when this value is dropped.
-pub(super) struct Thread(Option<(PipeWriter, JoinHandle<()>)>);
+pub(super) struct UpcallThread(Option<(PipeWriter, JoinHandle<()>)>);
 
-impl Drop for Thread {
+impl Drop for UpcallThread {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.0.take() {
             drop(stop);
@@ -54,11 +58,11 @@ impl Drop for Thread {
     }
 }
 
-impl Receiver {
-    pub(super) fn start(self) -> io::Result<Thread> {
+impl UpcallReceiver {
+    pub(super) fn start(self) -> io::Result<UpcallThread> {
         let (stopped, stop) = io::pipe()?;
         let thread = thread::Builder::new().name("ovs-upcalls".to_owned());
-        Ok(Thread(Some((
+        Ok(UpcallThread(Some((
             stop,
             thread.spawn(move || self.run(&stopped))?,
         ))))
@@ -84,7 +88,8 @@ impl Receiver {
             }
 
             if is_flooded || started.elapsed() > LONG_TURN {
-                // Pause for as long as the work took, so that misses use at most half a core and the daemon's loop can get the lock.
+                // Pause for as long as the work took, so that misses use at most half a core and
+                // the daemon's loop can get the lock.
                 thread::sleep(started.elapsed().min(READ_BACK_INTERVAL / 10));
             }
 
@@ -115,17 +120,18 @@ impl Receiver {
         });
         let milliseconds = limit.as_millis() as i32 + 1;
 
-        // SAFETY: the array has the given length. After an error no event is set, as after a timeout.
+        // SAFETY: the array has the given length. After an error no event is set, as after a
+        // timeout.
         unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as _, milliseconds) };
         polled[0].revents == 0
     }
 
-    /// Handles [`BATCH`] upcalls of one socket, or fails as [`Upcalls::receive`].
+    /// Handles [`BATCH`] upcalls of one socket, or fails as [`UpcallSocket::receive`].
     fn process_batch(&mut self, queue: usize) -> io::Result<()> {
         for _ in 0..BATCH {
             let [key, frame] = self.sockets[queue].receive()?;
             let heartbeat =
-                lock(&self.kernel).on_upcall(key, frame, queue != Queue::Heartbeats as usize);
+                lock(&self.kernel).on_upcall(key, frame, queue != UpcallQueue::Heartbeats as usize);
             if let Some(heartbeat) = heartbeat {
                 (self.on_heartbeat)(heartbeat);
             }

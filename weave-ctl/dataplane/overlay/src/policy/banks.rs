@@ -1,11 +1,13 @@
-//! Atomic update of the network policy maps, which hold two copies (banks) of ports, addresses and rules: writes the
-//! differences into the bank that is not in use, then switches.
+//! Atomic update of the network policy maps, which hold two copies (banks) of ports, addresses and
+//! rules: writes the differences into the bank that is not in use, then switches.
 //!
-//! States: bank 0 or bank 1 is *in use*, as the lowest bit of the generation says; the other is *spare*.
+//! States: bank 0 or bank 1 is *in use*, as the lowest bit of the generation says; the other is
+//! *spare*.
 //!
-//! Invariants: the switch is a commit's last write, so a failed commit leaves the earlier rules in force. The
-//! spare bank is not written until its readers have had time to finish. Only single addresses change in the
-//! bank in use. Each completed change advances the generation, which invalidates cached verdicts.
+//! Invariants: the switch is a commit's last write, so a failed commit leaves the earlier rules in
+//! force. The spare bank is not written until its readers have had time to finish. Only single
+//! addresses change in the bank in use. Each completed change advances the generation, which
+//! invalidates cached verdicts.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,41 +18,43 @@ use nix::time::ClockId;
 use weave_common::policy::{
     AddressIdentity, AddressKey, GRACE_S, PortKey, PortRules, RuleKey, Settings, Verdict,
 };
-use weave_policy::block::Block;
-use weave_policy::compile::Tables;
+use weave_policy::block::AddressBlock;
+use weave_policy::compile::PolicyTables;
 
 use super::pins;
 use crate::fastdp::maps::{MapsError, failed, open};
-use crate::fastdp::table::{Table, Trie};
+use crate::fastdp::table::{MirroredMap, MirroredTrie};
 
-/// Time after a switch during which the old bank is not written. Programs that still read it need microseconds.
+/// Time after a switch during which the old bank is not written. Programs that still read it need
+/// microseconds.
 const SWITCH_GRACE: Duration = Duration::from_millis(2);
 
-pub(super) struct Banks {
+pub(super) struct PolicyBanks {
     map: Array<MapData, Settings>,
     settings: Settings,
     switched: Instant,
-    ports: Table<PortKey, PortRules>,
-    addresses: Trie<AddressKey, AddressIdentity>,
-    rules: Trie<RuleKey, Verdict>,
+    ports: MirroredMap<PortKey, PortRules>,
+    addresses: MirroredTrie<AddressKey, AddressIdentity>,
+    rules: MirroredTrie<RuleKey, Verdict>,
 }
 
-impl Banks {
+impl PolicyBanks {
     pub(super) fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
         let mut banks = Self {
             map: open(bpf_dir, pins::SETTINGS)?,
             settings: Settings::default(),
             switched: Instant::now(),
-            ports: Table::open(bpf_dir, pins::PORTS)?,
-            addresses: Trie::open(bpf_dir, pins::ADDRESSES)?,
-            rules: Trie::open(bpf_dir, pins::RULES)?,
+            ports: MirroredMap::open(bpf_dir, pins::PORTS)?,
+            addresses: MirroredTrie::open(bpf_dir, pins::ADDRESSES)?,
+            rules: MirroredTrie::open(bpf_dir, pins::RULES)?,
         };
 
         banks.reread()?;
         Ok(banks)
     }
 
-    /// Reads the maps, and repairs that of the ports. Returns whether any map differed from what was written.
+    /// Reads the maps, and repairs that of the ports. Returns whether any map differed from what
+    /// was written.
     pub(super) fn reread(&mut self) -> Result<bool, MapsError> {
         let found = self.map.get(&0, 0).map_err(failed(pins::SETTINGS))?;
         let has_other_settings = std::mem::replace(&mut self.settings, found) != found;
@@ -78,8 +82,9 @@ impl Banks {
         ports.map(|(key, _)| key.ifindex).collect()
     }
 
-    /// Writes the tables into the unused bank, and switches to that bank. Blocks for up to [`SWITCH_GRACE`] first.
-    pub(super) fn commit(&mut self, tables: &Tables, flags: u32) -> Result<(), MapsError> {
+    /// Writes the tables into the unused bank, and switches to that bank. Blocks for up to
+    /// [`SWITCH_GRACE`] first.
+    pub(super) fn commit(&mut self, tables: &PolicyTables, flags: u32) -> Result<(), MapsError> {
         let settings = Settings {
             generation: self.settings.generation.wrapping_add(1),
             flags,
@@ -137,10 +142,11 @@ impl Banks {
         Ok(())
     }
 
-    /// Changes addresses in the bank in use. The next [`Self::commit`] brings the other bank up to date.
+    /// Changes addresses in the bank in use. The next [`Self::commit`] brings the other bank up to
+    /// date.
     pub(super) fn set_addresses(
         &mut self,
-        changes: &[(Block, Option<AddressIdentity>)],
+        changes: &[(AddressBlock, Option<AddressIdentity>)],
     ) -> Result<(), MapsError> {
         for (block, identity) in changes {
             self.addresses
@@ -156,12 +162,12 @@ impl Banks {
 
     /// Switches the policy off, and empties both banks.
     pub(super) fn clear(&mut self) -> Result<(), MapsError> {
-        self.commit(&Tables::default(), 0)?;
-        self.commit(&Tables::default(), 0)
+        self.commit(&PolicyTables::default(), 0)?;
+        self.commit(&PolicyTables::default(), 0)
     }
 }
 
-fn address_key(bank: u32, block: Block) -> (AddressKey, u32) {
+fn address_key(bank: u32, block: AddressBlock) -> (AddressKey, u32) {
     let address = block.start.to_be_bytes();
     let bits = AddressKey::FIXED_BITS + u32::from(block.len);
     (AddressKey { bank, address }, bits)

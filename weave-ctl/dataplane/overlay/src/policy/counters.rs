@@ -12,7 +12,7 @@ use crate::fastdp::maps::open;
 type CounterMap = PerCpuHashMap<MapData, u32, u64>;
 
 /// Counts and samples of the packets that network policy has denied.
-pub struct Counters {
+pub struct DenialCounters {
     denied: CounterMap,
     /// Keys of `denied`.
     rules: BTreeSet<u32>,
@@ -20,7 +20,7 @@ pub struct Counters {
     samples: RingBuf<MapData>,
 }
 
-impl Counters {
+impl DenialCounters {
     pub(super) fn open(bpf_dir: &Path) -> anyhow::Result<Self> {
         let denied: CounterMap = open(bpf_dir, pins::DENIED)?;
         let mut blocked: CounterMap = open(bpf_dir, pins::BLOCKED)?;

@@ -1,4 +1,5 @@
-//! Tables in which the BPF programs track the flows of each container. The daemon sizes, counts and removes them.
+//! Tables in which the BPF programs track the flows of each container. The daemon sizes, counts and
+//! removes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -16,15 +17,16 @@ use super::pins;
 use crate::fastdp::maps::{MapsError, failed, open};
 
 /// Tables of flows, with the settings of this host that the programs need besides the rules.
-pub struct Flows {
+pub struct FlowTables {
     sets: LpmTrie<MapData, FlowSetKey, FlowSet>,
     map: Array<MapData, HostSettings>,
     host: HostSettings,
-    /// The tables were empty when they were opened, and the connections that exist have not been entered yet.
+    /// The tables were empty when they were opened, and the connections that exist have not been
+    /// entered yet.
     pub(super) is_new: bool,
 }
 
-impl Flows {
+impl FlowTables {
     /// Opens the tables, and empties them if their size is to change.
     pub(super) fn open(bpf_dir: &Path, max_flows: u32) -> Result<Self, MapsError> {
         let map: Array<MapData, HostSettings> = open(bpf_dir, pins::HOST)?;

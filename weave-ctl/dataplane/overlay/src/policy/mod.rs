@@ -1,8 +1,11 @@
 //! Enforcement of network policy in the kernel: its maps, and its filters at the containers' ports.
 //!
-//! The fast path reads the same maps, but neither needs the other. Maps and filters outlive the daemon.
+//! The fast path reads the same maps, but neither needs the other. Maps and filters outlive the
+//! daemon.
 //!
-//! `Enforcer` loads the programs, commits compiled rules to the maps atomically, and attaches the filters. It also gives access to the counters of denials, the tracked connections and the names that containers have resolved.
+//! `Enforcer` loads the programs, commits compiled rules to the maps atomically, and attaches the
+//! filters. It also gives access to the counters of denials, the tracked connections and the names
+//! that containers have resolved.
 
 mod banks;
 mod counters;
@@ -18,20 +21,20 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use aya::Ebpf;
 use aya::programs::SchedClassifier;
-use weave_common::Source;
+use weave_common::PortSources;
 use weave_common::policy::test_run::Mode;
 use weave_common::policy::{AddressIdentity, Direction, PortRules, TCP, Verdict, mac_word, mark};
-use weave_policy::block::Block;
-use weave_policy::compile::Tables;
+use weave_policy::block::AddressBlock;
+use weave_policy::compile::PolicyTables;
 use weave_policy::world::World;
 
 use crate::fastdp::attach::{self, Hook};
 use crate::fastdp::loader::{self, HostNat};
-use crate::fastdp::table::Table;
-use banks::Banks;
-pub use counters::Counters;
-pub use flows::Flows;
-pub use names::{Names, Use};
+use crate::fastdp::table::MirroredMap;
+use banks::PolicyBanks;
+pub use counters::DenialCounters;
+pub use flows::FlowTables;
+pub use names::{NameMaps, UseEvidence};
 use probe::TestFrame;
 
 /// Hooks of the filters, for each [`Direction`].
@@ -46,7 +49,7 @@ pub struct FilteredPort {
     /// Name of the host end of the container's interface.
     pub name: String,
     /// Permitted source addresses; `None` for all.
-    pub source: Option<Source>,
+    pub source: Option<PortSources>,
     /// MAC address that the container was given.
     pub mac: Option<[u8; 6]>,
 }
@@ -55,22 +58,22 @@ pub struct FilteredPort {
 pub struct Enforcer {
     bpf_dir: PathBuf,
     ebpf: Ebpf,
-    banks: Banks,
-    sources: Table<u32, Source>,
+    banks: PolicyBanks,
+    sources: MirroredMap<u32, PortSources>,
     /// Counts and samples of denied packets.
-    pub counters: Counters,
+    pub counters: DenialCounters,
     /// Tables of tracked connections.
-    pub flows: Flows,
+    pub flows: FlowTables,
     /// Names that containers have resolved.
-    pub names: Names,
-    senders: Table<u64, u32>,
+    pub names: NameMaps,
+    senders: MirroredMap<u64, u32>,
     /// Attached filters, with the index of their interface.
     filters: BTreeSet<(u32, Hook)>,
 }
 
 impl Enforcer {
-    /// Loads the programs, and adopts the maps of the fast path or of an earlier daemon. For `host_nat` see
-    /// [`loader::load`].
+    /// Loads the programs, and adopts the maps of the fast path or of an earlier daemon. For
+    /// `host_nat` see [`loader::load`].
     ///
     /// # Errors
     /// Fails if the kernel refuses. So do the other functions.
@@ -78,12 +81,12 @@ impl Enforcer {
         Ok(Self {
             ebpf: loader::load_policy(bpf_dir, host_nat)?,
             bpf_dir: bpf_dir.to_owned(),
-            banks: Banks::open(bpf_dir)?,
-            sources: Table::open(bpf_dir, pins::SOURCES)?,
-            counters: Counters::open(bpf_dir)?,
-            flows: Flows::open(bpf_dir, max_flows)?,
-            names: Names::open(bpf_dir)?,
-            senders: Table::open(bpf_dir, pins::SENDERS)?,
+            banks: PolicyBanks::open(bpf_dir)?,
+            sources: MirroredMap::open(bpf_dir, pins::SOURCES)?,
+            counters: DenialCounters::open(bpf_dir)?,
+            flows: FlowTables::open(bpf_dir, max_flows)?,
+            names: NameMaps::open(bpf_dir)?,
+            senders: MirroredMap::open(bpf_dir, pins::SENDERS)?,
             filters: BTreeSet::new(),
         })
     }
@@ -93,7 +96,12 @@ impl Enforcer {
     ///
     /// # Errors
     /// If the rules do not fit into the BPF maps, or the kernel refuses an update.
-    pub fn set_rules(&mut self, world: &World, tables: &Tables, flags: u32) -> anyhow::Result<()> {
+    pub fn set_rules(
+        &mut self,
+        world: &World,
+        tables: &PolicyTables,
+        flags: u32,
+    ) -> anyhow::Result<()> {
         let denying = tables.rules.iter().filter(|(_, name)| name.denies);
         self.counters
             .set_rules(denying.map(|(number, _)| *number))?;
@@ -116,15 +124,16 @@ impl Enforcer {
     /// If the kernel refuses an update, for example because the map is full.
     pub fn set_addresses(
         &mut self,
-        changes: &[(Block, Option<AddressIdentity>)],
+        changes: &[(AddressBlock, Option<AddressIdentity>)],
     ) -> anyhow::Result<()> {
         Ok(self.banks.set_addresses(changes)?)
     }
 
-    /// Returns the ports whose rules in `tables` depend on TCP connections that the programs may not have tracked. These need
-    /// [`Self::track`], and secondary ports also [`Self::track_opened`].
+    /// Returns the ports whose rules in `tables` depend on TCP connections that the programs may
+    /// not have tracked. These need [`Self::track`], and secondary ports also
+    /// [`Self::track_opened`].
     #[must_use]
-    pub fn untracked(&self, tables: &Tables) -> Vec<u32> {
+    pub fn untracked(&self, tables: &PolicyTables) -> Vec<u32> {
         let untracked = tables.ports.iter().filter(|(ifindex, new)| {
             let old = self.banks.rule_sets(**ifindex);
             let gains_rules = |direction: Direction| {
@@ -201,7 +210,8 @@ impl Enforcer {
         self.test(origin, &frame).map(drop)
     }
 
-    /// Attaches the filters to these ports, by interface index. Returns the ports for which that failed, with the reason.
+    /// Attaches the filters to these ports, by interface index. Returns the ports for which that
+    /// failed, with the reason.
     ///
     /// # Errors
     /// If the BPF maps of source addresses and senders cannot be updated.
@@ -214,7 +224,8 @@ impl Enforcer {
             .filter_map(|(ifindex, port)| Some((*ifindex, port.source?)));
         self.sources.replace(&sources.collect())?;
 
-        // A port keeps its entry whatever its rules are, so that no frame is deferred and then not recognised.
+        // A port keeps its entry whatever its rules are, so that no frame is deferred and then not
+        // recognised.
         let senders = ports
             .iter()
             .filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER)
@@ -225,7 +236,8 @@ impl Enforcer {
             HOOKS.contains(hook) && !ports.contains_key(ifindex)
         });
         for (ifindex, hook) in unwanted {
-            // The interface may still exist: a secondary port stays after its container is detached.
+            // The interface may still exist: a secondary port stays after its container is
+            // detached.
             if let Ok(name) = nix::net::if_::if_indextoname(ifindex) {
                 attach::remove_filter_of(hook, &name.to_string_lossy());
             }
@@ -315,7 +327,8 @@ impl Enforcer {
         Ok(())
     }
 
-    /// Returns whether another process has changed the maps. The next [`Self::set_rules`] repairs them.
+    /// Returns whether another process has changed the maps. The next [`Self::set_rules`] repairs
+    /// them.
     ///
     /// # Errors
     /// If a map cannot be read, repaired or pinned again.
@@ -343,7 +356,8 @@ fn exit_pin(bpf_dir: &Path) -> PathBuf {
     pins::dir(bpf_dir).join(pins::EXIT_PROGRAM)
 }
 
-/// Gives a new port of the overlay the filter for translated packets, if the policy in force needs one.
+/// Gives a new port of the overlay the filter for translated packets, if the policy in force needs
+/// one.
 ///
 /// # Errors
 /// Fails if the kernel refuses. The interface must then not become a port.

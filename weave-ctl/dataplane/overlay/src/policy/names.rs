@@ -1,7 +1,8 @@
 //! Names that containers have resolved, and the verdicts that follow from them (control.md 6.10).
 //!
-//! Each port has a share of both maps. The verdicts are derived from the names and the rules, and so are written again
-//! whenever the rules change. Only the daemon removes entries: nothing expires while it is away.
+//! Each port has a share of both maps. The verdicts are derived from the names and the rules, and
+//! so are written again whenever the rules change. Only the daemon removes entries: nothing expires
+//! while it is away.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -14,24 +15,24 @@ use weave_common::policy::{
 };
 use weave_common::{host_ip, ip_bytes};
 use weave_mesh::reconcile::hash;
-use weave_policy::compile::Tables;
-use weave_policy::domains::Resolution;
+use weave_policy::compile::PolicyTables;
+use weave_policy::domains::NameResolution;
 use weave_policy::rules::RuleSet;
 use weave_policy::world::World;
 
 use super::banks::monotonic_s;
 use super::pins;
 use crate::fastdp::maps::MapsError;
-use crate::fastdp::table::Trie;
+use crate::fastdp::table::MirroredTrie;
 
-/// Time for which an address stays open after its TTL, or after its last use, in seconds. Many clients cache addresses for a
-/// minute whatever their TTL.
+/// Time for which an address stays open after its TTL, or after its last use, in seconds. Many
+/// clients cache addresses for a minute whatever their TTL.
 const GRACE_S: u32 = 120;
 /// Longest TTL that counts, in seconds.
 const MAX_TTL_S: u64 = 24 * 3600;
-/// Size at which a share needs [`Names::sweep`]. The rest is for the next answer.
+/// Size at which a share needs [`NameMaps::sweep`]. The rest is for the next answer.
 const ALMOST_FULL: usize = MAX_NAMES_PER_PORT * 3 / 4;
-/// Size to which [`Names::sweep`] reduces such a share.
+/// Size to which [`NameMaps::sweep`] reduces such a share.
 const HALF_FULL: usize = MAX_NAMES_PER_PORT / 2;
 
 type Address = [u8; 16];
@@ -39,7 +40,7 @@ const ALL_ADDRESSES: RangeInclusive<Address> = [0; 16]..=[u8::MAX; 16];
 
 /// Evidence that a container still uses an address. Stronger evidence is greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Use {
+pub enum UseEvidence {
     /// The port's table has a flow, which may have ended two minutes ago.
     Flow,
     /// The container has a connected socket.
@@ -47,23 +48,24 @@ pub enum Use {
 }
 
 /// Contents of `POLICY_NAMES` and `POLICY_NAMED`.
-pub struct Names {
-    names: Trie<NameKey, ResolvedName>,
-    verdicts: Trie<NamedKey, Verdict>,
+pub struct NameMaps {
+    names: MirroredTrie<NameKey, ResolvedName>,
+    verdicts: MirroredTrie<NamedKey, Verdict>,
 }
 
 fn ip_of(key: &NameKey) -> IpAddr {
     Ipv6Addr::from(key.address).to_canonical()
 }
 
-/// Returns what identifies the DNS question behind an entry: the hash of the name, and whether it asked for IPv4.
+/// Returns what identifies the DNS question behind an entry: the hash of the name, and whether it
+/// asked for IPv4.
 fn question(key: &NameKey) -> ([u8; 8], bool) {
     (key.name, ip_of(key).is_ipv4())
 }
 
-fn resolution(key: &NameKey, entry: &ResolvedName) -> Resolution {
+fn resolution(key: &NameKey, entry: &ResolvedName) -> NameResolution {
     let letters = entry.name.iter().take_while(|byte| **byte != 0);
-    Resolution {
+    NameResolution {
         address: ip_of(key),
         name: letters.map(|byte| char::from(*byte)).collect(),
         is_local: entry.is_local != 0,
@@ -75,11 +77,11 @@ fn egress_rules(world: &World, ifindex: u32) -> Option<RuleSet<'_>> {
     Some(RuleSet::new(world, workload, Direction::Egress))
 }
 
-impl Names {
+impl NameMaps {
     /// Opens the maps, and adopts their entries.
     pub(super) fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
-        let mut names = Trie::open(bpf_dir, pins::NAMES)?;
-        let mut verdicts = Trie::open(bpf_dir, pins::NAMED)?;
+        let mut names = MirroredTrie::open(bpf_dir, pins::NAMES)?;
+        let mut verdicts = MirroredTrie::open(bpf_dir, pins::NAMED)?;
         names.reread()?;
         verdicts.reread()?;
         Ok(Self { names, verdicts })
@@ -135,7 +137,7 @@ impl Names {
     }
 
     /// Returns what the container behind a port has resolved.
-    pub fn of_port(&self, ifindex: u32) -> impl Iterator<Item = Resolution> {
+    pub fn of_port(&self, ifindex: u32) -> impl Iterator<Item = NameResolution> {
         self.names_in(ifindex, ALL_ADDRESSES)
             .map(|(key, entry)| resolution(key, entry))
     }
@@ -167,15 +169,16 @@ impl Names {
             .collect()
     }
 
-    /// Records resolved names, and opens the addresses that the port's rules allow for them. Stops when the port's share of the maps is full.
+    /// Records resolved names, and opens the addresses that the port's rules allow for them. Stops
+    /// when the port's share of the maps is full.
     ///
     /// # Errors
     /// If the kernel refuses an update.
     pub fn add(
         &mut self,
-        (world, tables): (&World, &Tables),
+        (world, tables): (&World, &PolicyTables),
         ifindex: u32,
-        resolved: &[Resolution],
+        resolved: &[NameResolution],
         ttl: Duration,
     ) -> Result<(), MapsError> {
         let Some(rules) = egress_rules(world, ifindex) else {
@@ -234,7 +237,7 @@ impl Names {
     fn derive(
         &self,
         rules: &RuleSet<'_>,
-        tables: &Tables,
+        tables: &PolicyTables,
         ifindex: u32,
         ip: IpAddr,
     ) -> BTreeMap<(NamedKey, u32), Verdict> {
@@ -257,11 +260,12 @@ impl Names {
         verdicts
     }
 
-    /// Replaces the verdicts of one address. New ones come first, so that no allowed packet is lost.
+    /// Replaces the verdicts of one address. New ones come first, so that no allowed packet is
+    /// lost.
     fn write(
         &mut self,
         rules: &RuleSet<'_>,
-        tables: &Tables,
+        tables: &PolicyTables,
         ifindex: u32,
         ip: IpAddr,
     ) -> Result<(), MapsError> {
@@ -280,12 +284,13 @@ impl Names {
             .try_for_each(|key| self.verdicts.set(key, None))
     }
 
-    /// Adds the verdicts for rules that are about to take effect, and returns them all for [`Self::retain`]. Forgets the names of
-    /// ports that are gone, and those whose address has passed to another container.
+    /// Adds the verdicts for rules that are about to take effect, and returns them all for
+    /// [`Self::retain`]. Forgets the names of ports that are gone, and those whose address has
+    /// passed to another container.
     pub(super) fn prepare(
         &mut self,
         world: &World,
-        tables: &Tables,
+        tables: &PolicyTables,
     ) -> Result<BTreeMap<(NamedKey, u32), Verdict>, MapsError> {
         let mut addresses = BTreeMap::<u32, BTreeSet<IpAddr>>::new();
         for ((key, bits), entry) in self.names.written().clone() {
@@ -335,15 +340,17 @@ impl Names {
         self.names.replace(BTreeMap::new(), |_| true)
     }
 
-    /// Closes the expired addresses of a port, unless they are in use or belong to the latest answer for their name (nginx and others look a name up only once). A port that is almost full also loses the addresses that were resolved longest ago, and those in use last.
+    /// Closes the expired addresses of a port, unless they are in use or belong to the latest
+    /// answer for their name (nginx and others look a name up only once). A port that is almost
+    /// full also loses the addresses that were resolved longest ago, and those in use last.
     ///
     /// # Errors
     /// If the kernel refuses an update.
     pub fn sweep(
         &mut self,
-        (world, tables): (&World, &Tables),
+        (world, tables): (&World, &PolicyTables),
         ifindex: u32,
-        used: &BTreeMap<IpAddr, Use>,
+        used: &BTreeMap<IpAddr, UseEvidence>,
     ) -> Result<(), MapsError> {
         let Some(rules) = egress_rules(world, ifindex) else {
             return Ok(());

@@ -6,10 +6,10 @@ use aya::programs::{ProgramError, SchedClassifier, TestRun as _, TestRunOptions}
 use weave_common::policy::test_run::{self, Mode};
 use weave_common::policy::{FIRST_CLIENT_PORT, ICMP, ICMPV6, TCP, Verdict, mark};
 use weave_common::{host_ip, ip_bytes};
-use weave_policy::explain::Probe;
+use weave_policy::explain::ConnectionProbe;
 
-// Offsets of the fields `priority` and `cb` in `struct __sk_buff`, and size of the output buffer, all in words of 32
-// bits. The kernel demands room for the whole structure.
+// Offsets of the fields `priority` and `cb` in `struct __sk_buff`, and size of the output buffer,
+// all in words of 32 bits. The kernel demands room for the whole structure.
 const PRIORITY: usize = 8;
 const CB: usize = 12;
 const CONTEXT_WORDS: usize = 128;
@@ -26,8 +26,8 @@ pub struct TestFrame {
     pub mode: Mode,
 }
 
-impl From<&Probe> for TestFrame {
-    fn from(probe: &Probe) -> Self {
+impl From<&ConnectionProbe> for TestFrame {
+    fn from(probe: &ConnectionProbe) -> Self {
         let source = (probe.source, FIRST_CLIENT_PORT);
         let destination = (probe.destination, probe.port.number);
         Self {
@@ -70,8 +70,8 @@ impl TestFrame {
     }
 }
 
-/// Returns the first frame of a connection: TCP SYN, ICMP echo request, or any packet of another protocol. It has 20
-/// bytes behind the IP header, and neither MAC addresses nor checksums.
+/// Returns the first frame of a connection: TCP SYN, ICMP echo request, or any packet of another
+/// protocol. It has 20 bytes behind the IP header, and neither MAC addresses nor checksums.
 #[must_use]
 pub fn first_frame(protocol: u8, source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
     let mut payload = [0; 20];

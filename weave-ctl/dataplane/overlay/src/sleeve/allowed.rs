@@ -1,33 +1,34 @@
-//! Allowed addresses of the hosts in a cluster with host keys: applies the rules of [`weave_common::allowed`] to the frames
-//! that no BPF program checks (wire.md 13.11).
+//! Allowed addresses of the hosts in a cluster with host keys: applies the rules of
+//! [`weave_common::allowed`] to the frames that no BPF program checks (wire.md 13.11).
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use weave_common::allowed::{Admission, Audience, Authority, Packet, Route, Table};
+use weave_common::allowed::{Admission, AllowedTable, Audience, FrameRoute, MacAuthority, Packet};
 use weave_common::{Ipv6, ip_addr};
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
-use super::frame_sender::Delivery;
+use super::frame_sender::DeliveryKind;
 use super::shared::ThreadContext;
-use super::snapshot::Snapshot;
+use super::snapshot::SleeveSnapshot;
 use super::{FrameSource, NextHop};
 
 /// Latest address that each known host has used without being allowed to, with the time.
 #[derive(Default)]
-pub(crate) struct Refusals(Mutex<BTreeMap<PeerName, (IpAddr, Now)>>);
+pub(crate) struct AddressRefusals(Mutex<BTreeMap<PeerName, (IpAddr, Now)>>);
 
-impl Refusals {
+impl AddressRefusals {
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerName, (IpAddr, Now)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Latest answers of the table of allowed addresses, valid until that table changes. One entry suffices, because the frames of a batch mostly have the same source.
+/// Latest answers of the table of allowed addresses, valid until that table changes. One entry
+/// suffices, because the frames of a batch mostly have the same source.
 #[derive(Default)]
 pub(crate) struct LookupCache {
     owns: Answer,
@@ -50,17 +51,19 @@ pub(crate) fn parse(frame: &[u8]) -> Packet {
     packet
 }
 
-/// Returns whether a flood stays off the spanning tree, because its origin sends the [`direct_copies`].
-pub(crate) fn bypasses_tree(snapshot: &Snapshot, frame: &[u8]) -> bool {
+/// Returns whether a flood stays off the spanning tree, because its origin sends the
+/// [`direct_copies`].
+pub(crate) fn bypasses_tree(snapshot: &SleeveSnapshot, frame: &[u8]) -> bool {
     snapshot.allowed.is_some() && snapshot.tables.shares_tree && parse(frame).audience().is_some()
 }
 
-/// Returns the peers that get a flood of this host from end to end; `None` if the flood follows the spanning tree.
+/// Returns the peers that get a flood of this host from end to end; `None` if the flood follows the
+/// spanning tree.
 pub(crate) fn direct_copies(
-    snapshot: &Snapshot,
+    snapshot: &SleeveSnapshot,
     context: &ThreadContext,
     frame: &[u8],
-) -> Option<(BTreeSet<PeerName>, Delivery)> {
+) -> Option<(BTreeSet<PeerName>, DeliveryKind)> {
     let tables = &snapshot.tables;
     if !tables.shares_tree {
         return None;
@@ -80,15 +83,16 @@ pub(crate) fn direct_copies(
             {
                 holders.remove(&owner);
             }
-            (holders, Delivery::Unicast)
+            (holders, DeliveryKind::Unicast)
         }
-        // Packets reach the only holder of an address even with a stale MAC address, so no path is opened for it.
+        // Packets reach the only holder of an address even with a stale MAC address, so no path is
+        // opened for it.
         Audience::Clients(ip) if allowed.holders(ip_addr(ip)).len() < 2 => {
-            (open.collect(), Delivery::Announcement)
+            (open.collect(), DeliveryKind::Announcement)
         }
         Audience::Clients(_) | Audience::All => {
             let idle = tables.on_demand.iter().copied();
-            (open.chain(idle).collect(), Delivery::Unicast)
+            (open.chain(idle).collect(), DeliveryKind::Unicast)
         }
     };
 
@@ -98,20 +102,20 @@ pub(crate) fn direct_copies(
 }
 
 /// Checks the frames of one thread, and counts the refusals.
-pub(crate) struct Checker<'a> {
+pub(crate) struct AddressChecker<'a> {
     pub(crate) allowed: &'a AllowedAddresses,
     pub(crate) context: &'a ThreadContext,
     pub(crate) cache: &'a LookupCache,
 }
 
-impl Checker<'_> {
+impl AddressChecker<'_> {
     /// Returns the authority of a frame from the peer `src`; `None` if the frame is refused.
     pub(crate) fn admit(
         &self,
         packet: &Packet,
         src: PeerName,
         is_relayed: bool,
-    ) -> Option<Authority> {
+    ) -> Option<MacAuthority> {
         let counters = &self.context.counters;
         match packet.admit(self, src, is_relayed) {
             Admission::Refused if is_relayed => counters.flood_filtered.count(),
@@ -119,21 +123,27 @@ impl Checker<'_> {
                 counters.drop_unallowed_source.count();
                 self.record_refusal(src, packet.claimed());
             }
-            admission => return Some(Authority::of(admission == Admission::Granted, is_relayed)),
+            admission => {
+                return Some(MacAuthority::of(
+                    admission == Admission::Granted,
+                    is_relayed,
+                ));
+            }
         }
         None
     }
 
-    /// Returns the way of a frame from this host. `by_mac` is the peer of its destination MAC address.
-    pub(crate) fn route(&self, packet: &Packet, by_mac: Option<PeerName>) -> Route<PeerName> {
+    /// Returns the way of a frame from this host. `by_mac` is the peer of its destination MAC
+    /// address.
+    pub(crate) fn route(&self, packet: &Packet, by_mac: Option<PeerName>) -> FrameRoute<PeerName> {
         let own_name = self.context.own_name;
         let route = packet.route(self, by_mac);
-        if route == Route::Refused {
+        if route == FrameRoute::Refused {
             self.context.counters.drop_unallowed_destination.count();
             if let Some((peer, ip)) = by_mac.zip(packet.addressee()) {
                 self.record_refusal(peer, ip);
             }
-        } else if route != Route::To(own_name)
+        } else if route != FrameRoute::To(own_name)
             && packet.admit(self, own_name, false) == Admission::Refused
         {
             // The receiver decides, but the sender's operator should learn of it too.
@@ -152,7 +162,7 @@ impl Checker<'_> {
     }
 }
 
-impl Table for Checker<'_> {
+impl AllowedTable for AddressChecker<'_> {
     type Host = PeerName;
 
     fn owns(&self, host: PeerName, ip: Ipv6) -> bool {

@@ -1,8 +1,8 @@
-//! Internet checksum (RFC 1071). Sums are kept unfolded and in host byte order, which gives the right
-//! checksum as long as the result is also stored in host byte order.
+//! Internet checksum (RFC 1071). Sums are kept unfolded and in host byte order, which gives the
+//! right checksum as long as the result is also stored in host byte order.
 
-/// Returns the sum of the 16-bit words of `data`, to be added to other sums and folded. If several parts are
-/// summed, all except the last must have an even length.
+/// Returns the sum of the 16-bit words of `data`, to be added to other sums and folded. If several
+/// parts are summed, all except the last must have an even length.
 #[must_use]
 #[inline]
 pub(crate) fn sum(data: &[u8]) -> u64 {
@@ -27,7 +27,8 @@ fn sum_avx2(data: &[u8]) -> u64 {
 
 #[inline(always)]
 fn sum_words(data: &[u8]) -> u64 {
-    // 32-bit words fold to the same sum as their halves, and the compiler vectorises their addition.
+    // 32-bit words fold to the same sum as their halves, and the compiler vectorises their
+    // addition.
     let (words, rest) = data.as_chunks::<4>();
 
     // `Iterator::sum` is not always inlined, and is then compiled without AVX2.

@@ -1,5 +1,5 @@
-//! Receive coalescing: merges consecutive segments of a TCP flow into one GSO packet for the TAP, as the
-//! kernel's GRO does. Frames of one flow keep their order.
+//! Receive coalescing: merges consecutive segments of a TCP flow into one GSO packet for the TAP,
+//! as the kernel's GRO does. Frames of one flow keep their order.
 //!
 //! Only headers are copied: payloads stay in the receive buffer until they are written.
 
@@ -19,7 +19,8 @@ const MAX_IP: usize = 65535;
 const MAX_CHUNKS: usize = 128;
 /// Offset of the IP header: length of an Ethernet header, in bytes.
 const L3: usize = 14;
-/// Length of the shortest frame from which the kernel removes a tag. Shorter ones are padded, as on Ethernet.
+/// Length of the shortest frame from which the kernel removes a tag. Shorter ones are padded, as on
+/// Ethernet.
 const MIN_TAGGED: usize = L3 + 2;
 
 const FIN_SYN_RST_URG_ECE_CWR: u8 = 0xe7;
@@ -28,7 +29,7 @@ const ACK: u8 = 0x10;
 
 /// TCP segment that can be coalesced.
 #[derive(Clone, Copy)]
-struct Segment {
+struct TcpSegment {
     /// Length of all headers, in bytes.
     headers: usize,
     l4: usize,
@@ -39,9 +40,9 @@ struct Segment {
 }
 
 /// Type of a frame, as far as it matters for coalescing.
-enum Class {
+enum FrameClass {
     /// TCP segment that can be coalesced.
-    Segment(Segment),
+    Segment(TcpSegment),
     /// Other TCP frame. The coalesced segments of its flow are written first.
     Tcp,
     /// Frame of another protocol, which belongs to no flow.
@@ -50,9 +51,9 @@ enum Class {
     Unknown,
 }
 
-struct Flow {
+struct CoalescedFlow {
     head: [u8; MAX_HEADERS],
-    first: Segment,
+    first: TcpSegment,
     /// Expected sequence number of the next segment.
     next: u32,
     /// Expected IPv4 ID of the next segment.
@@ -68,43 +69,43 @@ struct Flow {
 }
 
 /// Destination of coalesced frames.
-pub(crate) trait Sink {
-    /// Writes one frame, given as parts including the `virtio_net_hdr`. `segments` is the number of segments
-    /// in the frame.
+pub(crate) trait FrameSink {
+    /// Writes one frame, given as parts including the `virtio_net_hdr`. `segments` is the number of
+    /// segments in the frame.
     fn write(&mut self, parts: &[IoSlice<'_>], segments: usize);
 }
 
 /// Coalesces the frames of one batch.
 #[derive(Default)]
 pub(crate) struct Coalescer {
-    flows: Vec<Flow>,
+    flows: Vec<CoalescedFlow>,
     spare: Vec<Vec<Range<usize>>>,
 }
 
 impl Coalescer {
-    /// Adds the frame at `range` of `buffer`. If `tag` is set, the frame is written with an 802.1Q tag with
-    /// this TCI.
+    /// Adds the frame at `range` of `buffer`. If `tag` is set, the frame is written with an 802.1Q
+    /// tag with this TCI.
     pub(crate) fn push(
         &mut self,
         buffer: &[u8],
         range: Range<usize>,
         tag: Option<u16>,
-        sink: &mut impl Sink,
+        sink: &mut impl FrameSink,
     ) {
         let Some(frame) = buffer.get(range.clone()) else {
             return;
         };
 
-        let segment = match classify(frame).unwrap_or(Class::Unknown) {
-            Class::Segment(segment) => segment,
-            Class::Tcp => {
+        let segment = match classify(frame).unwrap_or(FrameClass::Unknown) {
+            FrameClass::Segment(segment) => segment,
+            FrameClass::Tcp => {
                 if let Some(index) = self.find_flow(frame, tag) {
                     self.finish(index, buffer, sink);
                 }
                 return write_single(frame, 0, tag, sink);
             }
-            Class::Other => return write_single(frame, 0, tag, sink),
-            Class::Unknown => {
+            FrameClass::Other => return write_single(frame, 0, tag, sink),
+            FrameClass::Unknown => {
                 self.flush(buffer, sink);
                 return write_single(frame, 0, tag, sink);
             }
@@ -132,7 +133,7 @@ impl Coalescer {
         }
         let chunks = self.spare.pop().unwrap_or_default();
         self.flows
-            .extend(Flow::new(frame, segment, range, tag, chunks));
+            .extend(CoalescedFlow::new(frame, segment, range, tag, chunks));
     }
 
     /// Returns the index of the flow to which a frame belongs.
@@ -143,13 +144,13 @@ impl Coalescer {
     }
 
     /// Writes all coalesced frames.
-    pub(crate) fn flush(&mut self, buffer: &[u8], sink: &mut impl Sink) {
+    pub(crate) fn flush(&mut self, buffer: &[u8], sink: &mut impl FrameSink) {
         while !self.flows.is_empty() {
             self.finish(0, buffer, sink);
         }
     }
 
-    fn finish(&mut self, index: usize, buffer: &[u8], sink: &mut impl Sink) {
+    fn finish(&mut self, index: usize, buffer: &[u8], sink: &mut impl FrameSink) {
         let mut flow = self.flows.remove(index);
         flow.write(buffer, sink);
         flow.chunks.clear();
@@ -157,10 +158,10 @@ impl Coalescer {
     }
 }
 
-impl Flow {
+impl CoalescedFlow {
     fn new(
         frame: &[u8],
-        first: Segment,
+        first: TcpSegment,
         range: Range<usize>,
         tag: Option<u16>,
         mut chunks: Vec<Range<usize>>,
@@ -203,7 +204,7 @@ impl Flow {
         self.head.get(range.clone()) == frame.get(range)
     }
 
-    fn is_continued_by(&self, frame: &[u8], segment: &Segment) -> bool {
+    fn is_continued_by(&self, frame: &[u8], segment: &TcpSegment) -> bool {
         let first = &self.first;
         let l4 = first.l4;
         let is_same_ip_header = if first.v6 {
@@ -228,7 +229,7 @@ impl Flow {
             && self.has_same_bytes(frame, l4 + 18..first.headers)
     }
 
-    fn append(&mut self, segment: &Segment, range: Range<usize>) {
+    fn append(&mut self, segment: &TcpSegment, range: Range<usize>) {
         let start = range.start + segment.headers;
         self.chunks.push(start..start + segment.payload);
         self.next = self.next.wrapping_add(segment.payload as u32);
@@ -238,11 +239,11 @@ impl Flow {
     }
 
     /// Returns whether no other segment can follow `last`.
-    fn is_complete(&self, last: &Segment) -> bool {
+    fn is_complete(&self, last: &TcpSegment) -> bool {
         last.push || last.payload < self.first.payload || self.chunks.len() >= MAX_CHUNKS
     }
 
-    fn write(&mut self, buffer: &[u8], sink: &mut impl Sink) {
+    fn write(&mut self, buffer: &[u8], sink: &mut impl FrameSink) {
         if self.chunks.len() <= 1 {
             if let Some(frame) = buffer.get(self.frame.clone()) {
                 write_single(frame, DATA_VALID, self.tag, sink);
@@ -253,8 +254,8 @@ impl Flow {
         let _ = self.write_gathered(buffer, sink);
     }
 
-    fn write_gathered(&mut self, buffer: &[u8], sink: &mut impl Sink) -> Option<()> {
-        let Segment {
+    fn write_gathered(&mut self, buffer: &[u8], sink: &mut impl FrameSink) -> Option<()> {
+        let TcpSegment {
             headers,
             l4,
             v6,
@@ -319,7 +320,7 @@ fn tag_bytes(tci: u16) -> [u8; 4] {
     [0x81, 0, high, low]
 }
 
-pub(super) fn write_single(frame: &[u8], flags: u8, tag: Option<u16>, sink: &mut impl Sink) {
+pub(super) fn write_single(frame: &[u8], flags: u8, tag: Option<u16>, sink: &mut impl FrameSink) {
     let vnet = VnetHeader {
         flags,
         ..VnetHeader::default()
@@ -351,7 +352,7 @@ fn pseudo_header_sum(frame: &[u8], v6: bool) -> Option<u64> {
 }
 
 /// Returns `None` if the frame cannot be classified.
-fn classify(frame: &[u8]) -> Option<Class> {
+fn classify(frame: &[u8]) -> Option<FrameClass> {
     let kind = u16::from_be_bytes(*frame.get(12..)?.first_chunk()?);
     let ip = frame.get(L3..)?;
     let (v6, l4, ip_len) = match kind {
@@ -360,7 +361,7 @@ fn classify(frame: &[u8]) -> Option<Class> {
             let fragment = u16::from_be_bytes(*ip.get(6..)?.first_chunk()?) & 0x3fff != 0;
             match (*ip.first()?, fragment, *ip.get(9)?) {
                 (0x45, false, 6) => (false, L3 + 20, len),
-                (0x45, false, _) => return Some(Class::Other),
+                (0x45, false, _) => return Some(FrameClass::Other),
                 _ => return None,
             }
         }
@@ -371,11 +372,11 @@ fn classify(frame: &[u8]) -> Option<Class> {
                 40 + usize::from(u16::from_be_bytes(*ip.get(4..)?.first_chunk()?)),
             ),
             // UDP and ICMPv6.
-            17 | 58 => return Some(Class::Other),
+            17 | 58 => return Some(FrameClass::Other),
             _ => return None,
         },
         // ARP.
-        0x0806 => return Some(Class::Other),
+        0x0806 => return Some(FrameClass::Other),
         _ => return None,
     };
 
@@ -391,10 +392,10 @@ fn classify(frame: &[u8]) -> Option<Class> {
         && flags & ACK != 0
         && ip.first()? >> 4 == if v6 { 6 } else { 4 };
     if !is_plain || !has_valid_checksums(frame, v6, l4)? {
-        return Some(Class::Tcp);
+        return Some(FrameClass::Tcp);
     }
 
-    Some(Class::Segment(Segment {
+    Some(FrameClass::Segment(TcpSegment {
         headers,
         l4,
         v6,

@@ -1,4 +1,5 @@
-//! Packet counters of the sleeve overlay's worker threads: one for each verdict and each drop reason.
+//! Packet counters of the sleeve overlay's worker threads: one for each verdict and each drop
+//! reason.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -50,7 +51,8 @@ impl Counter {
     /// Adds `more`.
     #[inline]
     pub(crate) fn add(&self, more: u64) {
-        // A load and a store are cheaper than an atomic addition, and sufficient for a single writer.
+        // A load and a store are cheaper than an atomic addition, and sufficient for a single
+        // writer.
         self.0
             .store(self.get().wrapping_add(more), Ordering::Relaxed);
     }
@@ -87,16 +89,18 @@ counters! {
     flood_copies,
     /// Copies of multicast not sent, as nobody listens behind the neighbour.
     multicast_spared,
-    /// Broadcast frames received from a neighbour that is not upstream in the spanning tree. Delivered to this host
-    /// only.
+    /// Broadcast frames received from a neighbour that is not upstream in the spanning tree.
+    /// Delivered to this host only.
     flood_astray,
     /// Copies of floods not sent, as their network is outside the neighbour's scope.
     flood_hidden,
-    /// Floods that another host has passed on, but that are not for this one, or not from an address of their origin.
+    /// Floods that another host has passed on, but that are not for this one, or not from an
+    /// address of their origin.
     flood_filtered,
     /// Frames sent from an address that this host may not use, so that other peers drop them.
     sent_unallowed,
-    /// Frames delivered to the container with the destination IP address, although they were for another MAC address.
+    /// Frames delivered to the container with the destination IP address, although they were for
+    /// another MAC address.
     readdressed,
     /// Frames that have waited for the path to their peer.
     held,
@@ -120,13 +124,15 @@ counters! {
     drop_spoofed_mac,
     /// Dropped: the sending host may not use the source address.
     drop_unallowed_source,
-    /// Dropped: no host may use the destination address, or a unicast packet has a group MAC address.
+    /// Dropped: no host may use the destination address, or a unicast packet has a group MAC
+    /// address.
     drop_unallowed_destination,
     /// Dropped: a host has sent it in the name of another one.
     drop_forged_origin,
     /// Dropped: no route to the destination peer.
     drop_no_route,
-    /// Dropped: the path to the destination peer took too long to open, or too many frames waited for it.
+    /// Dropped: the path to the destination peer took too long to open, or too many frames waited
+    /// for it.
     drop_held,
     /// Dropped: the neighbour's UDP address is not known yet.
     drop_no_contact,
@@ -136,7 +142,8 @@ counters! {
     drop_congested,
     /// Packets dropped: longer than the path's MTU known to the kernel.
     drop_path_mtu,
-    /// Packets dropped: the queues of the kernel or of a TCP stream are full, or a container has used its share.
+    /// Packets dropped: the queues of the kernel or of a TCP stream are full, or a container has
+    /// used its share.
     drop_busy,
     /// Packets dropped: the kernel refused to send.
     drop_send_error,
@@ -172,7 +179,7 @@ counters! {
 
 /// Traffic of sleeve with one neighbour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Traffic {
+pub struct SleeveTraffic {
     /// UDP packets sent.
     pub packets_out: u64,
     /// UDP payload sent, in bytes.
@@ -183,7 +190,7 @@ pub struct Traffic {
     pub bytes_in: u64,
 }
 
-/// Atomic counters behind [`Traffic`], updated by all threads.
+/// Atomic counters behind [`SleeveTraffic`], updated by all threads.
 #[derive(Debug, Default)]
 pub(crate) struct TrafficCounters {
     packets_out: AtomicU64,
@@ -207,8 +214,8 @@ impl TrafficCounters {
 
     /// Returns the counts.
     #[must_use]
-    pub(crate) fn get(&self) -> Traffic {
-        Traffic {
+    pub(crate) fn get(&self) -> SleeveTraffic {
+        SleeveTraffic {
             packets_out: self.packets_out.load(Ordering::Relaxed),
             bytes_out: self.bytes_out.load(Ordering::Relaxed),
             packets_in: self.packets_in.load(Ordering::Relaxed),

@@ -17,7 +17,8 @@ struct IpStart {
     is_ipv6: bool,
 }
 
-/// Returns the first 16 bits of a frame's IP header, and whether it is IPv6; `None` for other protocols.
+/// Returns the first 16 bits of a frame's IP header, and whether it is IPv6; `None` for other
+/// protocols.
 fn ip_start(frame: &[u8]) -> Option<IpStart> {
     match *frame.get(ETH_LEN - 2..)?.first_chunk()? {
         [0x08, 0, high, low] => Some(IpStart {

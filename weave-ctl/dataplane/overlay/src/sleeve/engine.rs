@@ -1,7 +1,9 @@
-//! Engine of sleeve: starts and stops the worker threads that move frames between the TAP and UDP, and
-//! carries out the requests of the daemon's event loop.
+//! Engine of sleeve: starts and stops the worker threads that move frames between the TAP and UDP,
+//! and carries out the requests of the daemon's event loop.
 //!
-//! `Engine` owns the TAP, the sockets and the threads. The event loop changes sessions and tables by publishing a new snapshot, which the threads pick up. Heartbeats and probes are sent directly, from the caller's thread.
+//! `SleeveEngine` owns the TAP, the sockets and the threads. The event loop changes sessions and
+//! tables by publishing a new snapshot, which the threads pick up. Heartbeats and probes are sent
+//! directly, from the caller's thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, PipeReader, PipeWriter};
@@ -15,22 +17,24 @@ use weave_paths::SessionId;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
-use super::counters::{Counters, ThreadCounters, Traffic};
+use super::counters::{Counters, SleeveTraffic, ThreadCounters};
 use super::esp_socket::{EspSockets, inherited_workers};
 use super::frame_sender::FrameSender;
-use super::incoming::Incoming;
-use super::macs::{Location, Mac, Macs};
-use super::outgoing::Outgoing;
+use super::incoming::IncomingHalf;
+use super::macs::{Mac, MacLocation, SleeveMacTable};
+use super::outgoing::OutgoingHalf;
 use super::packet::{Df, special_df};
-use super::peer::{Peer, Peers};
+use super::peer::{SleevePeer, SleevePeers};
 use super::probe::ProbePacket;
 use super::send_queue::report_path_mtu;
-use super::shared::{OnPathEvent, Sockets, ThreadContext};
-use super::snapshot::{Connection, SharedSnapshot, SnapshotReader};
-use super::socket::{DualSocket, Message};
+use super::shared::{OnPathEvent, ThreadContext, WorkerSockets};
+use super::snapshot::{SharedSnapshot, SnapshotReader, WorkerConnection};
+use super::socket::{DualSocket, UdpMessage};
 use super::tap::Tap;
-use super::{FrameSource, PathState, Probe, Route, SleeveConnection, SpecialFrame, Tables};
-use crate::traffic::Meter;
+use super::{
+    FrameSource, PathState, Probe, SleeveConnection, SleeveRoute, SleeveTables, SpecialFrame,
+};
+use crate::traffic::TrafficMeter;
 
 /// Settings of the engine.
 #[derive(Debug, Clone)]
@@ -45,7 +49,8 @@ pub struct Config {
     pub tap: String,
     /// Source of the forwarding decisions.
     pub source: FrameSource,
-    /// Number of TAP queues, each with a thread. At least one, and as many as the previous daemon had.
+    /// Number of TAP queues, each with a thread. At least one, and as many as the previous daemon
+    /// had.
     pub workers: usize,
     /// Whether packets get the DSCP of their frames.
     pub copy_dscp: bool,
@@ -77,19 +82,19 @@ pub enum EngineError {
 }
 
 /// Data path of sleeve. Dropping the engine stops the threads and removes the TAP.
-pub struct Engine {
+pub struct SleeveEngine {
     tap: String,
     ifindex: u32,
     /// Sockets of each worker, by queue of the TAP.
-    sockets: Vec<Arc<Sockets>>,
+    sockets: Vec<Arc<WorkerSockets>>,
     esp: EspSockets,
-    peers: Peers,
+    peers: SleevePeers,
     published: Arc<SharedSnapshot>,
-    macs: Arc<Macs>,
+    macs: Arc<SleeveMacTable>,
     /// Context for special frames, which the event loop sends itself.
     context: ThreadContext,
     /// Receiver for the packets of all TCP streams, which runs in the thread of its caller.
-    from_streams: Mutex<Option<Incoming>>,
+    from_streams: Mutex<Option<IncomingHalf>>,
     /// Sender of the held frames, which runs in the thread that sets the tables.
     held_sender: Mutex<Option<FrameSender>>,
     thread_counters: Vec<Arc<ThreadCounters>>,
@@ -101,7 +106,7 @@ pub struct Engine {
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Engine {
+impl SleeveEngine {
     /// Creates the TAP, the sockets and the threads in the current network namespace.
     ///
     /// `events` is called by the threads and must not block.
@@ -116,7 +121,7 @@ impl Engine {
         let workers = config.workers.max(inherited_workers(port)).max(1);
         let sockets = (0..workers)
             .map(|worker| {
-                Ok(Arc::new(Sockets {
+                Ok(Arc::new(WorkerSockets {
                     df: DualSocket::shared(config.host, port, 2 * worker, Df::Set)?,
                     fragmenting: DualSocket::shared(config.host, port, 2 * worker + 1, Df::Clear)?,
                     vxlan: DualSocket::vxlan()?,
@@ -131,9 +136,10 @@ impl Engine {
             .map_err(io::Error::from)?;
         let esp = EspSockets::adopt(&first.df, workers).map_err(socket_error)?;
 
-        // The previous daemon may have listened on another address, so release its remaining sockets, which would still get packets.
+        // The previous daemon may have listened on another address, so release its remaining
+        // sockets, which would still get packets.
         weave_sockets::release(
-            |key, _| matches!(key, weave_sockets::Key::Udp(address, _) if address.port() == port),
+            |key, _| matches!(key, weave_sockets::SocketKey::Udp(address, _) if address.port() == port),
         );
 
         let context = ThreadContext {
@@ -155,9 +161,9 @@ impl Engine {
             ifindex: 0,
             sockets,
             esp,
-            peers: Peers::default(),
+            peers: SleevePeers::default(),
             published: Arc::default(),
-            macs: Arc::new(Macs::default()),
+            macs: Arc::new(SleeveMacTable::default()),
             context,
             from_streams: Mutex::default(),
             held_sender: Mutex::default(),
@@ -172,12 +178,12 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Creates the TAP and the threads again, after the TAP was deleted or a thread has failed. Connections
-    /// keep their keys, sockets and addresses.
+    /// Creates the TAP and the threads again, after the TAP was deleted or a thread has failed.
+    /// Connections keep their keys, sockets and addresses.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Engine::start`].
+    /// Returns the errors of [`SleeveEngine::start`].
     pub fn restart(&mut self) -> Result<(), EngineError> {
         self.stop_threads();
         self.earlier = self.counters();
@@ -205,13 +211,13 @@ impl Engine {
         for (number, tap) in taps.into_iter().enumerate() {
             let tap = Arc::new(tap);
             let (sender, reader, macs) = self.thread_state(number, &tap);
-            let outgoing = Outgoing::new(Arc::clone(&tap), sender, reader, macs);
+            let outgoing = OutgoingHalf::new(Arc::clone(&tap), sender, reader, macs);
             let (sender, reader, macs) = self.thread_state(number, &tap);
-            let incoming = Incoming::new(sender, reader, macs);
+            let incoming = IncomingHalf::new(sender, reader, macs);
 
             if number == 0 {
                 let (sender, reader, macs) = self.thread_state(number, &tap);
-                self.from_streams = Mutex::new(Some(Incoming::new(sender, reader, macs)));
+                self.from_streams = Mutex::new(Some(IncomingHalf::new(sender, reader, macs)));
                 let (sender, ..) = self.thread_state(number, &tap);
                 self.held_sender = Mutex::new(Some(sender));
             }
@@ -225,12 +231,13 @@ impl Engine {
         Ok(())
     }
 
-    /// Creates what one user of the TAP's queue `number` needs to handle frames, and registers its counters.
+    /// Creates what one user of the TAP's queue `number` needs to handle frames, and registers its
+    /// counters.
     fn thread_state(
         &mut self,
         number: usize,
         tap: &Arc<Tap>,
-    ) -> (FrameSender, SnapshotReader, Arc<Macs>) {
+    ) -> (FrameSender, SnapshotReader, Arc<SleeveMacTable>) {
         let context = Arc::new(ThreadContext {
             sockets: Arc::clone(self.sockets.get(number).unwrap_or(&self.context.sockets)),
             counters: Arc::default(),
@@ -278,18 +285,20 @@ impl Engine {
         Ok(())
     }
 
-    /// Offers each datagram to `divert` first, which returns whether it has taken it, and must not block. Only the first call
-    /// has an effect.
+    /// Offers each datagram to `divert` first, which returns whether it has taken it, and must not
+    /// block. Only the first call has an effect.
     pub fn divert(&self, divert: impl Fn(SocketAddr, &[u8]) -> bool + Send + Sync + 'static) {
         let _ = self.context.divert.set(Box::new(divert));
     }
 
-    /// Calls `report` for the first frames to a peer in [`Tables::on_demand`]. It must not block. Only the first call has an effect.
+    /// Calls `report` for the first frames to a peer in [`SleeveTables::on_demand`]. It must not
+    /// block. Only the first call has an effect.
     pub fn on_demand(&self, report: impl Fn(PeerName) + Send + Sync + 'static) {
         let _ = self.context.on_demand.set(Box::new(report));
     }
 
-    /// Returns a function that sends a datagram from sleeve's port while the engine exists, with the usual TTL or a given one.
+    /// Returns a function that sends a datagram from sleeve's port while the engine exists, with
+    /// the usual TTL or a given one.
     pub fn datagram_sender(&self) -> impl Fn(&[u8], SocketAddr, Option<u8>) + Send + Sync + use<> {
         let sockets = Arc::downgrade(&self.context.sockets);
         move |datagram: &[u8], to: SocketAddr, ttl: Option<u8>| {
@@ -306,7 +315,8 @@ impl Engine {
         self.ifindex
     }
 
-    /// Makes the kernel decrypt the packets of ESP that arrive at sleeve's port on the address `local`, also between two daemons.
+    /// Makes the kernel decrypt the packets of ESP that arrive at sleeve's port on the address
+    /// `local`, also between two daemons.
     ///
     /// # Errors
     ///
@@ -320,8 +330,8 @@ impl Engine {
             .open_beside(socket.ok_or(io::ErrorKind::AddrNotAvailable)?)
     }
 
-    /// Error of a thread that has ended, or `None` while all threads run. After an error, sleeve does not work until
-    /// [`Engine::restart`].
+    /// Error of a thread that has ended, or `None` while all threads run. After an error, sleeve
+    /// does not work until [`SleeveEngine::restart`].
     #[must_use]
     pub fn error(&self) -> Option<String> {
         let failed = self
@@ -338,12 +348,12 @@ impl Engine {
         })
     }
 
-    /// Adds a session. Packets with its session ID, or else its peer's name, belong to it from now on, and no longer to an
-    /// earlier one (wire.md 6.5).
+    /// Adds a session. Packets with its session ID, or else its peer's name, belong to it from now
+    /// on, and no longer to an earlier one (wire.md 6.5).
     pub fn add(&self, connection: SleeveConnection, state: PathState) {
         let peer = self.peer(connection.remote);
         self.published
-            .change(|snapshot| snapshot.add(Connection::new(connection, state, peer)));
+            .change(|snapshot| snapshot.add(WorkerConnection::new(connection, state, peer)));
     }
 
     /// Changes the addresses or limits of a connection. Unknown connections are ignored.
@@ -357,7 +367,7 @@ impl Engine {
     }
 
     /// Replaces the forwarding tables, and sends the frames that have waited for them.
-    pub fn set_tables(&self, tables: Tables) {
+    pub fn set_tables(&self, tables: SleeveTables) {
         self.published
             .change(|snapshot| snapshot.tables = Arc::new(tables));
 
@@ -381,7 +391,8 @@ impl Engine {
         self.published.change(|snapshot| snapshot.allowed = allowed);
     }
 
-    /// Returns the latest address that each host has used without being allowed to, according to the threads' checks, with the time since then.
+    /// Returns the latest address that each host has used without being allowed to, according to
+    /// the threads' checks, with the time since then.
     #[must_use]
     pub fn unallowed(&self) -> Vec<(PeerName, IpAddr, Duration)> {
         let refusals = self.context.refusals.lock();
@@ -392,13 +403,13 @@ impl Engine {
             .collect()
     }
 
-    /// Sends a special frame at once. Must be called in the engine's network namespace. A frame too long for
-    /// the path is reported as `PathEvent::TooBig`, and is not an error.
+    /// Sends a special frame at once. Must be called in the engine's network namespace. A frame too
+    /// long for the path is reported as `PathEvent::TooBig`, and is not an error.
     ///
     /// # Errors
     ///
-    /// Returns an error if the connection or the neighbour's address is not known, or if the kernel refuses
-    /// to send.
+    /// Returns an error if the connection or the neighbour's address is not known, or if the kernel
+    /// refuses to send.
     pub fn send(&self, id: SessionId, special: SpecialFrame) -> io::Result<()> {
         let snapshot = self.published.get();
         let connection = snapshot
@@ -409,7 +420,7 @@ impl Engine {
 
         let df = Df::from(special_df(special));
         let packet = connection.special_packet(self.context.own_name, special, df)?;
-        let message = Message {
+        let message = UdpMessage {
             remote,
             local: connection.state.local,
             contents: &packet,
@@ -430,15 +441,17 @@ impl Engine {
         }
     }
 
-    /// Sends a probe at once. Must be called in the engine's network namespace. `local` and `ttl` apply to UDP.
+    /// Sends a probe at once. Must be called in the engine's network namespace. `local` and `ttl`
+    /// apply to UDP.
     ///
     /// # Errors
     ///
-    /// Returns an error if the session or the relay is not known, or if the route refuses the packet.
+    /// Returns an error if the session or the relay is not known, or if the route refuses the
+    /// packet.
     pub fn probe(
         &self,
         id: SessionId,
-        route: Route,
+        route: SleeveRoute,
         local: Option<IpAddr>,
         ttl: Option<u8>,
         probe: Probe,
@@ -451,9 +464,9 @@ impl Engine {
 
         let packet = ProbePacket::new(&self.context, connection, probe)?;
         match route {
-            Route::Udp(to) => packet.send_udp(to, local, ttl),
-            Route::Tcp => packet.send_tcp(),
-            Route::Relay(relay) => packet.send_through(
+            SleeveRoute::Udp(to) => packet.send_udp(to, local, ttl),
+            SleeveRoute::Tcp => packet.send_tcp(),
+            SleeveRoute::Relay(relay) => packet.send_through(
                 snapshot
                     .relay(relay)
                     .ok_or(io::ErrorKind::HostUnreachable)?,
@@ -461,20 +474,21 @@ impl Engine {
         }
     }
 
-    /// Returns the state that all present and future sessions with a peer share while the caller keeps it.
+    /// Returns the state that all present and future sessions with a peer share while the caller
+    /// keeps it.
     #[must_use]
-    pub fn peer(&self, name: PeerName) -> Arc<Peer> {
+    pub fn peer(&self, name: PeerName) -> Arc<SleevePeer> {
         self.peers.get_or_add(name)
     }
 
     /// Returns the counts of frames, for one sampler.
     #[must_use]
-    pub fn meter(&self) -> Box<dyn Meter> {
+    pub fn meter(&self) -> Box<dyn TrafficMeter> {
         Box::new(Arc::clone(&self.peers.tallies))
     }
 
-    /// Handles the complete packets at the start of what has arrived on a peer's TCP stream, and returns their length in
-    /// bytes.
+    /// Handles the complete packets at the start of what has arrived on a peer's TCP stream, and
+    /// returns their length in bytes.
     pub fn receive(&self, peer: PeerName, bytes: &mut [u8]) -> usize {
         let mut incoming = self
             .from_streams
@@ -501,11 +515,12 @@ impl Engine {
 
     /// Returns the traffic counters of a peer.
     #[must_use]
-    pub fn traffic(&self, peer: PeerName) -> Option<Traffic> {
+    pub fn traffic(&self, peer: PeerName) -> Option<SleeveTraffic> {
         Some(self.peers.get(peer)?.traffic.get())
     }
 
-    /// Returns the MAC addresses that the threads have learnt, after removing the expired ones from the table.
+    /// Returns the MAC addresses that the threads have learnt, after removing the expired ones from
+    /// the table.
     #[must_use]
     pub fn macs(&self) -> Vec<KnownMac> {
         let now = self.context.now();
@@ -517,22 +532,22 @@ impl Engine {
             .map(|(mac, place, last_seen)| KnownMac {
                 mac,
                 peer: match place {
-                    Location::Local => self.context.own_name,
-                    Location::Peer(peer) => peer,
+                    MacLocation::Local => self.context.own_name,
+                    MacLocation::Peer(peer) => peer,
                 },
                 age: now.saturating_sub(last_seen),
             })
             .collect()
     }
 
-    /// Sets the MAC addresses of this host's containers. Frames of other peers with these source addresses
-    /// are dropped.
+    /// Sets the MAC addresses of this host's containers. Frames of other peers with these source
+    /// addresses are dropped.
     pub fn set_container_macs(&self, macs: BTreeSet<Mac>) {
         self.macs.set_container_macs(macs);
     }
 
-    /// Sets the MAC address of the container on this host that has each IP address. Those of containers that have left are
-    /// forgotten, as they may turn up on another host.
+    /// Sets the MAC address of the container on this host that has each IP address. Those of
+    /// containers that have left are forgotten, as they may turn up on another host.
     pub fn set_containers(&self, containers: BTreeMap<IpAddr, Mac>) {
         let earlier = Arc::clone(&self.published.get().containers);
         if *earlier == containers {
@@ -555,7 +570,7 @@ impl Engine {
     }
 }
 
-impl Drop for Engine {
+impl Drop for SleeveEngine {
     fn drop(&mut self) {
         self.stop_threads();
     }

@@ -1,4 +1,5 @@
-//! Tests of complete sleeve engines in network namespaces. The TAP is an ordinary interface with an IP address.
+//! Tests of complete sleeve engines in network namespaces. The TAP is an ordinary interface with an
+//! IP address.
 #![allow(clippy::unwrap_used)]
 
 mod allowed;
@@ -22,25 +23,25 @@ use weave_paths::SessionId;
 use weave_testkit::in_new_netns;
 use weave_types::name::PeerName;
 
-use super::engine::{Config, Engine};
-use super::packet::Headers;
+use super::engine::{Config, SleeveEngine};
+use super::packet::SleeveHeaders;
 use super::{
-    FloodTree, FrameSource, Limits, NextHop, PathEvent, PathState, Session, SleeveConnection,
-    SpecialFrame, Tables,
+    FloodTree, FrameSource, NextHop, PathEvent, PathState, SleeveConnection, SleeveEncryption,
+    SleeveLimits, SleeveTables, SpecialFrame,
 };
 
 const PORT: u16 = 6783;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Host with an engine.
-struct Host {
+struct SleeveHost {
     ns: Netns,
     name: PeerName,
-    engine: Arc<Engine>,
+    engine: Arc<SleeveEngine>,
     events: Arc<Mutex<Vec<(SessionId, PathEvent)>>>,
 }
 
-impl Host {
+impl SleeveHost {
     /// Creates host number `number` with the address 10.9.0.`number`.
     async fn new(number: u64) -> Self {
         Self::with_source(number, FrameSource::Bridge).await
@@ -62,7 +63,7 @@ impl Host {
             workers: 2,
         };
         let start = move || {
-            Engine::start(
+            SleeveEngine::start(
                 config,
                 Arc::new(move |conn, event| seen.lock().unwrap().push((conn, event))),
             )
@@ -130,15 +131,15 @@ impl Host {
 
     /// Connects two hosts by a veth pair and by connection number `conn`.
     async fn connect(&self, other: &Self, conn: u64, sealed: bool) {
-        let headers = Headers {
+        let headers = SleeveHeaders {
             ipv6: false,
             sealed,
         };
         self.connect_over(other, conn, headers).await;
     }
 
-    /// Connects two hosts as [`Host::connect`] does, over IPv4 or IPv6.
-    async fn connect_over(&self, other: &Self, conn: u64, headers: Headers) {
+    /// Connects two hosts as [`SleeveHost::connect`] does, over IPv4 or IPv6.
+    async fn connect_over(&self, other: &Self, conn: u64, headers: SleeveHeaders) {
         let ours = format!("v{conn}");
         let near = self.ns.clone();
         let far = other.ns.clone();
@@ -155,7 +156,7 @@ impl Host {
         }
 
         for (host, remote, local, far) in [(self, other, a, b), (other, self, b, a)] {
-            let session = headers.sealed.then(|| Session {
+            let session = headers.sealed.then(|| SleeveEncryption {
                 key: SessionKey::new([7; 32]),
                 outbound: host.name < remote.name,
                 aes_gcm: false,
@@ -168,7 +169,7 @@ impl Host {
                 strict_source: true,
                 ecn: true,
             };
-            let limits = Limits {
+            let limits = SleeveLimits {
                 mtu: 1500 - headers.mtu_overhead(),
                 max_payload: 1500 - headers.ip_udp(),
                 fragmentation: true,
@@ -178,7 +179,7 @@ impl Host {
             host.engine.add(
                 connection,
                 PathState {
-                    transport: crate::sleeve::Transport::Udp,
+                    transport: crate::sleeve::SleeveTransport::Udp,
                     local,
                     remote,
                     limits,
@@ -280,20 +281,20 @@ async fn move_interface(from: &Netns, to: &Netns, dev: &str) {
     );
 }
 
-/// Builds forwarding tables. `unicast` has the connection for each destination; `floods` has, for each origin of
-/// broadcasts, the neighbours that get a copy.
+/// Builds forwarding tables. `unicast` has the connection for each destination; `floods` has, for
+/// each origin of broadcasts, the neighbours that get a copy.
 fn tables(
-    peers: &[&Host],
-    unicast: &[(&Host, u64)],
-    floods: &[(&Host, &[(&Host, u64)])],
-) -> Tables {
+    peers: &[&SleeveHost],
+    unicast: &[(&SleeveHost, u64)],
+    floods: &[(&SleeveHost, &[(&SleeveHost, u64)])],
+) -> SleeveTables {
     let hop = |conn: &u64| NextHop::Sleeve(SessionId::Connection(ConnId(*conn)));
-    let hops = |to: &[(&Host, u64)]| {
+    let hops = |to: &[(&SleeveHost, u64)]| {
         to.iter()
             .map(|(host, conn)| (host.name, hop(conn)))
             .collect()
     };
-    Tables {
+    SleeveTables {
         known: peers.iter().map(|host| host.name).collect::<HashSet<_>>(),
         unicast: unicast
             .iter()
@@ -312,7 +313,7 @@ fn tables(
                 )
             })
             .collect::<HashMap<_, _>>(),
-        ..Tables::default()
+        ..SleeveTables::default()
     }
 }
 
@@ -325,17 +326,17 @@ fn underlay_address(ipv6: bool, conn: u64, end: u8) -> IpAddr {
     }
 }
 
-async fn pair(sealed: bool) -> (Host, Host) {
-    pair_over(Headers {
+async fn pair(sealed: bool) -> (SleeveHost, SleeveHost) {
+    pair_over(SleeveHeaders {
         ipv6: false,
         sealed,
     })
     .await
 }
 
-async fn pair_over(headers: Headers) -> (Host, Host) {
-    let a = Host::new(1).await;
-    let b = Host::new(2).await;
+async fn pair_over(headers: SleeveHeaders) -> (SleeveHost, SleeveHost) {
+    let a = SleeveHost::new(1).await;
+    let b = SleeveHost::new(2).await;
     a.connect_over(&b, 1, headers).await;
     a.engine
         .set_tables(tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]));
@@ -344,7 +345,7 @@ async fn pair_over(headers: Headers) -> (Host, Host) {
     (a, b)
 }
 
-async fn check_transfers(headers: Headers) {
+async fn check_transfers(headers: SleeveHeaders) {
     let (a, b) = pair_over(headers).await;
     let mtu = 1500 - headers.mtu_overhead();
 
@@ -389,7 +390,7 @@ async fn check_transfers(headers: Headers) {
 #[ignore = "needs root"]
 async fn unencrypted_frames_are_transferred() {
     for ipv6 in [false, true] {
-        check_transfers(Headers {
+        check_transfers(SleeveHeaders {
             ipv6,
             sealed: false,
         })
@@ -401,7 +402,7 @@ async fn unencrypted_frames_are_transferred() {
 #[ignore = "needs root"]
 async fn encrypted_frames_are_transferred() {
     for ipv6 in [false, true] {
-        check_transfers(Headers { ipv6, sealed: true }).await;
+        check_transfers(SleeveHeaders { ipv6, sealed: true }).await;
     }
 }
 
@@ -409,7 +410,7 @@ async fn encrypted_frames_are_transferred() {
 #[ignore = "needs root"]
 async fn special_frames_are_reported_as_events() {
     for (ipv6, sealed) in [(false, false), (false, true), (true, false), (true, true)] {
-        let (a, b) = pair_over(Headers { ipv6, sealed }).await;
+        let (a, b) = pair_over(SleeveHeaders { ipv6, sealed }).await;
         let from = SocketAddr::new(underlay_address(ipv6, 1, 1), PORT);
 
         let conn_uid = 0x0123_4567_89ab_cdef;
@@ -455,7 +456,7 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
     a.wait_event((1, PathEvent::TooBig { path_mtu: 1400 }))
         .await;
 
-    let limits = Limits {
+    let limits = SleeveLimits {
         mtu: 1314,
         max_payload: 1372,
         fragmentation: false,
@@ -464,7 +465,7 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
     for (host, local, remote) in [(&a, near, far), (&b, far, near)] {
         let remote = Some(SocketAddr::new(remote, PORT));
         let state = PathState {
-            transport: crate::sleeve::Transport::Udp,
+            transport: crate::sleeve::SleeveTransport::Udp,
             local,
             remote,
             limits,
@@ -478,8 +479,8 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
         "{text}"
     );
 
-    // Packets without DF are fragmented by the engine, because no test has shown that fragments of the
-    // underlay arrive.
+    // Packets without DF are fragmented by the engine, because no test has shown that fragments of
+    // the underlay arrive.
     let (ok, text) = a
         .command("ping", "-M dont -c 1 -w 10 -s 1380 10.9.0.2")
         .await;
@@ -490,9 +491,9 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
 #[ignore = "needs root"]
 async fn frames_are_relayed_by_a_third_peer() {
     for sealed in [false, true] {
-        let a = Host::new(1).await;
-        let b = Host::new(2).await;
-        let relay = Host::new(3).await;
+        let a = SleeveHost::new(1).await;
+        let b = SleeveHost::new(2).await;
+        let relay = SleeveHost::new(3).await;
         a.connect(&relay, 1, sealed).await;
         relay.connect(&b, 2, false).await;
 
@@ -507,7 +508,7 @@ async fn frames_are_relayed_by_a_third_peer() {
             &[(&relay, 2), (&a, 2)],
             &[(&b, &[(&relay, 2)])],
         ));
-        let floods: &[(&Host, &[(&Host, u64)])] = &[
+        let floods: &[(&SleeveHost, &[(&SleeveHost, u64)])] = &[
             (&a, &[(&b, 2)]),
             (&b, &[(&a, 1)]),
             (&relay, &[(&a, 1), (&b, 2)]),
@@ -531,9 +532,9 @@ async fn frames_are_relayed_by_a_third_peer() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
-    let a = Host::new(1).await;
-    let b = Host::new(2).await;
-    let relay = Host::new(3).await;
+    let a = SleeveHost::new(1).await;
+    let b = SleeveHost::new(2).await;
+    let relay = SleeveHost::new(3).await;
     a.connect(&relay, 1, false).await;
     relay.connect(&b, 2, false).await;
 
@@ -569,9 +570,9 @@ async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
 #[ignore = "needs root"]
 async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
     for sealed in [false, true] {
-        let a = Host::new(1).await;
-        let b = Host::new(2).await;
-        let c = Host::new(3).await;
+        let a = SleeveHost::new(1).await;
+        let b = SleeveHost::new(2).await;
+        let c = SleeveHost::new(3).await;
         a.connect(&b, 1, sealed).await;
         a.connect(&c, 2, sealed).await;
 
@@ -617,18 +618,18 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     let (a, b) = pair(false).await;
     // An encrypted connection with a peer that does not exist.
     let absent_peer = PeerName::from_u64(0x99).unwrap();
-    let session = Some(Session {
+    let session = Some(SleeveEncryption {
         key: SessionKey::new([1; 32]),
         outbound: true,
         aes_gcm: false,
     });
-    let limits = Limits {
+    let limits = SleeveLimits {
         mtu: 1400,
         max_payload: 1472,
         fragmentation: false,
     };
     let state = PathState {
-        transport: crate::sleeve::Transport::Udp,
+        transport: crate::sleeve::SleeveTransport::Udp,
         local: Ipv4Addr::UNSPECIFIED.into(),
         remote: None,
         limits,
@@ -679,7 +680,8 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     .unwrap();
 
     a.assert_ping(&b, 56).await;
-    // The answer does not show that all datagrams were processed: another worker may have handled the ping.
+    // The answer does not show that all datagrams were processed: another worker may have handled
+    // the ping.
     b.wait_for("each kind of drop", |b| {
         let counters = b.engine.counters();
         counters.drop_malformed > 0 && counters.drop_forged > 0 && counters.drop_unknown_sender > 0
@@ -704,10 +706,10 @@ async fn unencrypted_data_from_another_address_is_dropped() {
 
     a.ip("address add 192.0.1.7/24 dev v1").await;
     let state = |local| PathState {
-        transport: crate::sleeve::Transport::Udp,
+        transport: crate::sleeve::SleeveTransport::Udp,
         local,
         remote: Some(SocketAddr::from(([192, 0, 1, 2], PORT))),
-        limits: Limits {
+        limits: SleeveLimits {
             mtu: 1438,
             max_payload: 1472,
             fragmentation: true,
@@ -749,8 +751,8 @@ fn datagram(src_mac: u8, dst_mac: u8, text: &str) -> Vec<u8> {
     frame
 }
 
-/// Opens a packet socket on an interface. `all`: the socket also receives incoming frames, with their VLAN
-/// tags.
+/// Opens a packet socket on an interface. `all`: the socket also receives incoming frames, with
+/// their VLAN tags.
 pub(crate) fn packet_socket(dev: &str, all: bool) -> OwnedFd {
     let protocol = if all { libc::ETH_P_ALL as u16 } else { 0 };
     let index = nix::net::if_::if_nametoindex(dev).unwrap();
@@ -765,7 +767,8 @@ pub(crate) fn packet_socket(dev: &str, all: bool) -> OwnedFd {
     };
 
     let on = 1;
-    // SAFETY: plain system calls with buffers of the given lengths. The descriptor is owned by this function.
+    // SAFETY: plain system calls with buffers of the given lengths. The descriptor is owned by this
+    // function.
     unsafe {
         let fd = libc::socket(libc::AF_PACKET, libc::SOCK_RAW, 0);
         assert!(fd >= 0);
@@ -800,8 +803,8 @@ fn receive_vlan_tag(socket: &OwnedFd, text: &str) -> Option<u16> {
         header.msg_control = control.as_mut_ptr().cast();
         header.msg_controllen = size_of_val(&control) as _;
 
-        // SAFETY: all buffers outlive the call. The kernel has initialised the control message that is read
-        // afterwards.
+        // SAFETY: all buffers outlive the call. The kernel has initialised the control message that
+        // is read afterwards.
         let len = unsafe {
             let len = libc::recvmsg(socket.as_raw_fd(), &raw mut header, libc::MSG_DONTWAIT);
             let message = libc::CMSG_FIRSTHDR(&raw const header);
@@ -836,7 +839,7 @@ fn send_raw(dev: &str, bytes: &[u8]) {
     );
 }
 
-impl Host {
+impl SleeveHost {
     async fn send_raw(&self, dev: &'static str, bytes: Vec<u8>) {
         self.ns.run(move || send_raw(dev, &bytes)).await.unwrap();
     }
@@ -862,8 +865,8 @@ fn receive_text(socket: &UdpSocket) -> String {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn prefixes_select_the_destination_and_tags_name_the_source() {
-    let a = Host::with_source(1, FrameSource::Bpf).await;
-    let b = Host::with_source(2, FrameSource::Bpf).await;
+    let a = SleeveHost::with_source(1, FrameSource::Bpf).await;
+    let b = SleeveHost::with_source(2, FrameSource::Bpf).await;
     a.connect(&b, 1, false).await;
 
     let ids = [(a.name, 0x123), (b.name, 0xabc)];
@@ -898,7 +901,7 @@ async fn prefixes_select_the_destination_and_tags_name_the_source() {
 /// Sink that expects two coalesced segments, and writes them to a TAP.
 struct TapSink(super::tap::Tap);
 
-impl super::coalesce::Sink for TapSink {
+impl super::coalesce::FrameSink for TapSink {
     fn write(&mut self, parts: &[IoSlice<'_>], segments: usize) {
         assert_eq!(segments, 2);
         self.0.write(parts).unwrap();
@@ -948,8 +951,8 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn the_engine_learns_addresses_of_peers_without_short_id() {
-    let a = Host::new(1).await;
-    let b = Host::with_source(2, FrameSource::Bpf).await;
+    let a = SleeveHost::new(1).await;
+    let b = SleeveHost::with_source(2, FrameSource::Bpf).await;
     a.connect(&b, 1, false).await;
     a.engine
         .set_tables(tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]));
@@ -959,8 +962,8 @@ async fn the_engine_learns_addresses_of_peers_without_short_id() {
     a.send_raw("sleeve", datagram(1, 2, "no tag")).await;
     assert_eq!(receive_vlan_tag(&seen, "no tag"), None);
 
-    // The BPF programs learn no addresses of peers without short ID. Frames without prefix are therefore sent
-    // by the MAC table of the engine.
+    // The BPF programs learn no addresses of peers without short ID. Frames without prefix are
+    // therefore sent by the MAC table of the engine.
     let before = a.engine.counters().received_frames;
     b.send_raw("sleeve", datagram(2, 1, "back")).await;
     a.wait_for("answer", |a| {
@@ -975,9 +978,9 @@ async fn the_engine_learns_addresses_of_peers_without_short_id() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn frames_are_relayed_to_the_fast_path() {
-    let a = Host::new(1).await;
-    let relay = Host::new(3).await;
-    let b = Host::new(2).await;
+    let a = SleeveHost::new(1).await;
+    let relay = SleeveHost::new(3).await;
+    let b = SleeveHost::new(2).await;
     a.connect(&relay, 1, true).await;
     relay.connect(&b, 2, false).await;
 
@@ -1021,7 +1024,8 @@ async fn frames_are_relayed_to_the_fast_path() {
     assert_eq!(receive_text(&socket), long);
     assert_eq!(relay.engine.counters().relayed_vxlan, 3, "two fragments");
 
-    // With DF and a known destination address, the relay sends an ICMP error in the name of the destination.
+    // With DF and a known destination address, the relay sends an ICMP error in the name of the
+    // destination.
     b.engine
         .set_tables(tables(&all, &[(&a, 2)], &[(&b, &[(&relay, 2)])]));
     b.send_raw("sleeve", datagram(2, 1, "hello")).await;
@@ -1033,7 +1037,8 @@ async fn frames_are_relayed_to_the_fast_path() {
     a.set_mtu(1414).await;
     a.ip("neighbour replace 10.9.0.2 lladdr 02:00:00:00:00:02 dev sleeve")
         .await;
-    // `-W` sends one packet only. `-w` would send another one each second, which would be counted too.
+    // `-W` sends one packet only. `-w` would send another one each second, which would be counted
+    // too.
     let (ok, text) = a.command("ping", "-M do -c 1 -W 20 -s 1300 10.9.0.2").await;
     assert!(
         !ok && text.contains("mtu") && text.contains("1000"),
@@ -1046,11 +1051,11 @@ async fn frames_are_relayed_to_the_fast_path() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn dropping_the_engine_removes_the_tap_and_closes_the_port() {
-    let host = Host::new(1).await;
+    let host = SleeveHost::new(1).await;
     let (_, addresses) = host.command("ip", "-6 -o address show dev sleeve").await;
     assert_eq!(addresses, "", "the TAP must have no link-local address");
 
-    let Host { ns, engine, .. } = host;
+    let SleeveHost { ns, engine, .. } = host;
     let ifindex = engine.ifindex();
     let show = |ns: Netns| async move {
         let out = ns.run(|| {

@@ -1,11 +1,12 @@
-//! Sockets through which the kernel receives NAT-T (RFC 3948) on sleeve's port. Nobody reads them, so they also work while
-//! only the standby process holds them (control.md 8.7).
+//! Sockets through which the kernel receives NAT-T (RFC 3948) on sleeve's port. Nobody reads them,
+//! so they also work while only the standby process holds them (control.md 8.7).
 //!
-//! The kernel takes nearly all that such a socket gets for ESP. A filter on the port therefore gives it only what begins with
-//! [`NAT_T_SPI_BITS`]. The filter selects a socket by its position in the order of binding, and when a socket closes, the last
-//! one takes its position.
+//! The kernel takes nearly all that such a socket gets for ESP. A filter on the port therefore
+//! gives it only what begins with [`NAT_T_SPI_BITS`]. The filter selects a socket by its position
+//! in the order of binding, and when a socket closes, the last one takes its position.
 //!
-//! Invariant: the sockets of one address close all together or not at all. Position and filter thus stay valid for later daemons.
+//! Invariant: the sockets of one address close all together or not at all. Position and filter thus
+//! stay valid for later daemons.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,23 +17,24 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::AttachReusePortCbpf;
 use socket2::{Domain, Protocol, Socket as RawSocket, Type};
 use weave_paths::esp::NAT_T_SPI_BITS;
-use weave_sockets::{Claim, Key};
+use weave_sockets::{SocketClaim, SocketKey};
 use weave_types::sockopt;
 
-use super::socket::{DualSocket, Socket};
+use super::socket::{DualSocket, FamilySocket};
 
-/// Index in [`Key::Udp`], above those of all workers.
+/// Index in [`SocketKey::Udp`], above those of all workers.
 const INDEX: usize = 0xffff;
 // From `linux/udp.h`.
 const UDP_ENCAP: i32 = 100;
 const UDP_ENCAP_ESPINUDP: i32 = 2;
 
-/// Returns the number of workers whose sockets an earlier daemon has left on a port. This one must not have fewer.
+/// Returns the number of workers whose sockets an earlier daemon has left on a port. This one must
+/// not have fewer.
 pub(crate) fn inherited_workers(port: u16) -> usize {
     weave_sockets::snapshot()
         .into_keys()
         .filter_map(|key| match key {
-            Key::Udp(address, index) if address.port() == port && index != INDEX => {
+            SocketKey::Udp(address, index) if address.port() == port && index != INDEX => {
                 Some(index / 2 + 1)
             }
             _ => None,
@@ -41,15 +43,17 @@ pub(crate) fn inherited_workers(port: u16) -> usize {
         .unwrap_or(0)
 }
 
-/// At most one socket for each address family. They are opened on demand, because they disable GRO for some of the peers that send to sleeve.
+/// At most one socket for each address family. They are opened on demand, because they disable GRO
+/// for some of the peers that send to sleeve.
 pub(crate) struct EspSockets {
     /// Number of sleeve's sockets on each address.
     count: u32,
-    by_address: BTreeMap<SocketAddr, (RawSocket, Claim)>,
+    by_address: BTreeMap<SocketAddr, (RawSocket, SocketClaim)>,
 }
 
 impl EspSockets {
-    /// Claims the sockets of an earlier daemon, whose tunnels may still carry traffic. `sleeve` is the socket of any one worker.
+    /// Claims the sockets of an earlier daemon, whose tunnels may still carry traffic. `sleeve` is
+    /// the socket of any one worker.
     pub(crate) fn adopt(sleeve: &DualSocket, workers: usize) -> io::Result<Self> {
         let mut sockets = Self {
             count: 2 * workers as u32,
@@ -58,7 +62,7 @@ impl EspSockets {
 
         let held = weave_sockets::snapshot();
         for socket in sleeve.both().into_iter().flatten() {
-            if held.contains_key(&Key::Udp(socket.address, INDEX)) {
+            if held.contains_key(&SocketKey::Udp(socket.address, INDEX)) {
                 sockets.open_beside(socket)?;
             }
         }
@@ -67,7 +71,7 @@ impl EspSockets {
     }
 
     /// Opens the socket on the address of one of sleeve's, unless it is open.
-    pub(crate) fn open_beside(&mut self, sleeve: &Socket) -> io::Result<()> {
+    pub(crate) fn open_beside(&mut self, sleeve: &FamilySocket) -> io::Result<()> {
         // Sleeve takes an ephemeral port if a user occupies its own.
         if sleeve.address.port() == 0 {
             return Err(io::ErrorKind::AddrInUse.into());
@@ -76,15 +80,16 @@ impl EspSockets {
             return Ok(());
         }
 
-        let opened =
-            weave_sockets::open(Key::Udp(sleeve.address, INDEX), || bind(sleeve, self.count))?;
+        let opened = weave_sockets::open(SocketKey::Udp(sleeve.address, INDEX), || {
+            bind(sleeve, self.count)
+        })?;
         self.by_address.insert(sleeve.address, opened);
         Ok(())
     }
 }
 
 /// Binds a socket behind the `count` that share the address of `sleeve`.
-fn bind(sleeve: &Socket, count: u32) -> io::Result<RawSocket> {
+fn bind(sleeve: &FamilySocket, count: u32) -> io::Result<RawSocket> {
     let address = sleeve.address;
     let socket = RawSocket::new(
         Domain::for_address(address),
@@ -99,15 +104,17 @@ fn bind(sleeve: &Socket, count: u32) -> io::Result<RawSocket> {
     sockopt::set_freebind(&socket)?;
     sockopt::set(&socket, libc::SOL_UDP, UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
 
-    // No `UDP_GRO`: GRO ignores the filter, and would hand packets of sleeve to ESP (docs/reference/encryption.md).
-    // The filter comes first, so that the new socket never gets a packet of sleeve.
+    // No `UDP_GRO`: GRO ignores the filter, and would hand packets of sleeve to ESP
+    // (docs/reference/encryption.md). The filter comes first, so that the new socket never gets a
+    // packet of sleeve.
     attach_filter(sleeve, count)?;
     socket.bind(&address.into())?;
     Ok(socket)
 }
 
-fn attach_filter(sleeve: &Socket, count: u32) -> io::Result<()> {
-    // The filter returns the position of a socket. ESP goes to the last one; other packets are spread over sleeve's sockets by the end of the sender's name.
+fn attach_filter(sleeve: &FamilySocket, count: u32) -> io::Result<()> {
+    // The filter returns the position of a socket. ESP goes to the last one; other packets are
+    // spread over sleeve's sockets by the end of the sender's name.
     let mut program = [
         (BPF_LD | BPF_W | BPF_ABS, 0, 0),
         (BPF_JMP | BPF_JGE | BPF_K, 1, NAT_T_SPI_BITS),

@@ -1,8 +1,10 @@
-//! Keeps one container's flood from filling the queue of the TAP device, which all containers share. No I/O.
+//! Keeps one container's flood from filling the queue of the TAP device, which all containers
+//! share. No I/O.
 //!
-//! The queue is first in, first out, and doesn't slow its senders down. But a frame is dropped much faster than it is sent.
-//! While the queue has a backlog, a thread therefore works in *rounds*, and drops what exceeds a container's share of a
-//! round. TCP is exempt, because it slows down by itself.
+//! The queue is first in, first out, and doesn't slow its senders down. But a frame is dropped much
+//! faster than it is sent. While the queue has a backlog, a thread therefore works in *rounds*, and
+//! drops what exceeds a container's share of a round. TCP is exempt, because it slows down by
+//! itself.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +22,12 @@ const FRAME_WORK: usize = 512;
 
 /// Work since the backlog began, or since the previous round ended.
 #[derive(Default)]
-pub(super) struct Round {
+pub(super) struct FairnessRound {
     total: usize,
     by_sender: BTreeMap<Mac, usize>,
 }
 
-impl Round {
+impl FairnessRound {
     /// Counts a frame, and returns whether it is to be sent.
     pub(super) fn admit(&mut self, sender: Mac, frame: &[u8]) -> bool {
         if self.total >= ROUND {
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
 
     /// Returns how many of `count` large IPv4 packets are sent.
-    fn offer(round: &mut Round, sender: u8, protocol: u8, count: usize) -> usize {
+    fn offer(round: &mut FairnessRound, sender: u8, protocol: u8, count: usize) -> usize {
         let mut frame = vec![0; 64 << 10];
         frame[12] = 8;
         frame[23] = protocol;
@@ -74,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_flood_loses_only_its_own_frames() {
-        let mut round = Round::default();
+        let mut round = FairnessRound::default();
         assert_eq!(offer(&mut round, 2, UDP, 1000), 16);
         assert_eq!(offer(&mut round, 4, UDP, 10), 10);
         assert_eq!(offer(&mut round, 2, TCP, 1000), 1000);

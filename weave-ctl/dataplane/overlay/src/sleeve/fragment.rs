@@ -13,7 +13,7 @@ const OFFSET: u16 = 0x1fff;
 
 /// Type of a frame, as far as it matters for fragmentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum IpKind {
     /// EtherType 0x0800 and a valid IPv4 header.
     Ipv4 {
         /// The packet must not be fragmented.
@@ -27,7 +27,7 @@ pub(crate) enum Kind {
 
 /// Parts of an IPv4 packet.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ipv4<'a> {
+pub(super) struct Ipv4Parts<'a> {
     /// Header with options.
     pub(crate) header: &'a [u8],
     /// Payload, without the padding of the frame.
@@ -36,14 +36,15 @@ pub(super) struct Ipv4<'a> {
     pub(crate) fragment: u16,
 }
 
-/// Parses the IPv4 packet in a frame. Returns `None` if the frame has no IPv4 packet or is truncated.
-pub(super) fn parse(frame: &[u8]) -> Option<Ipv4<'_>> {
+/// Parses the IPv4 packet in a frame. Returns `None` if the frame has no IPv4 packet or is
+/// truncated.
+pub(super) fn parse(frame: &[u8]) -> Option<Ipv4Parts<'_>> {
     let (header, length) = header(frame)?;
     let packet = frame.get(ETH_LEN..ETH_LEN + length)?;
     let fragment = u16::from_be_bytes([*header.get(6)?, *header.get(7)?]);
     let payload = packet.get(header.len()..)?;
 
-    Some(Ipv4 {
+    Some(Ipv4Parts {
         header,
         payload,
         fragment,
@@ -70,19 +71,19 @@ fn header(frame: &[u8]) -> Option<(&[u8], usize)> {
 
 /// Returns the type of a frame.
 #[must_use]
-pub(crate) fn kind(frame: &[u8]) -> Kind {
+pub(crate) fn kind(frame: &[u8]) -> IpKind {
     match (header(frame), frame.get(12..14)) {
-        (Some((header, _)), _) => Kind::Ipv4 {
+        (Some((header, _)), _) => IpKind::Ipv4 {
             df: header[6] & (DF >> 8) as u8 != 0,
         },
-        (None, Some([0x86, 0xdd])) => Kind::Ipv6,
-        _ => Kind::Other,
+        (None, Some([0x86, 0xdd])) => IpKind::Ipv6,
+        _ => IpKind::Other,
     }
 }
 
-/// Fragments the IP packet in a frame, even if it forbids that. Passes each fragment to `emit` as an Ethernet frame with
-/// an IP packet of at most `mtu` bytes, built in `scratch`. Returns the number of fragments, or 0 if the frame cannot be
-/// fragmented.
+/// Fragments the IP packet in a frame, even if it forbids that. Passes each fragment to `emit` as
+/// an Ethernet frame with an IP packet of at most `mtu` bytes, built in `scratch`. Returns the
+/// number of fragments, or 0 if the frame cannot be fragmented.
 pub(crate) fn split(
     frame: &[u8],
     mtu: u16,
@@ -90,12 +91,13 @@ pub(crate) fn split(
     emit: impl FnMut(&[u8]),
 ) -> usize {
     match kind(frame) {
-        Kind::Ipv6 => ipv6(frame, mtu, scratch, emit).unwrap_or(0),
+        IpKind::Ipv6 => ipv6(frame, mtu, scratch, emit).unwrap_or(0),
         _ => ipv4(frame, mtu, scratch, emit),
     }
 }
 
-/// Fragments an IPv6 packet as its sender would (RFC 8200 section 4.5). A fragment is divided further.
+/// Fragments an IPv6 packet as its sender would (RFC 8200 section 4.5). A fragment is divided
+/// further.
 fn ipv6(
     frame: &[u8],
     mtu: u16,
@@ -109,7 +111,8 @@ fn ipv6(
     let length = u16::from_be_bytes(*frame.get(ETH_LEN + 4..)?.first_chunk()?);
     let frame = frame.get(..EXTENSIONS + usize::from(length))?;
 
-    // Each fragment repeats the headers for options and routing. `next` is the place of the following header's type.
+    // Each fragment repeats the headers for options and routing. `next` is the place of the
+    // following header's type.
     let mut next = ETH_LEN + 6;
     let mut end = EXTENSIONS;
     while matches!(frame.get(next)?, 0 | 43 | 60) {
@@ -195,7 +198,8 @@ fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     fragments
 }
 
-/// Returns the Internet checksum (RFC 1071) of several parts. All except the last must have an even length.
+/// Returns the Internet checksum (RFC 1071) of several parts. All except the last must have an even
+/// length.
 pub(super) fn checksum(parts: &[&[u8]]) -> u16 {
     u16::from_be(!checksum::fold(
         parts.iter().map(|part| checksum::sum(part)).sum(),
@@ -211,8 +215,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Returns a frame with an IPv4 packet: `options` bytes of options, `payload`, and `padding` bytes at the
-    /// end.
+    /// Returns a frame with an IPv4 packet: `options` bytes of options, `payload`, and `padding`
+    /// bytes at the end.
     pub(in super::super) fn frame(
         options: usize,
         fragment: u16,
@@ -263,28 +267,31 @@ pub(super) mod tests {
 
     #[test]
     fn frames_are_classified() {
-        assert_eq!(kind(&frame(0, 0x4000, &[0; 8], 0)), Kind::Ipv4 { df: true });
-        assert_eq!(kind(&frame(4, 0, &[0; 8], 0)), Kind::Ipv4 { df: false });
+        assert_eq!(
+            kind(&frame(0, 0x4000, &[0; 8], 0)),
+            IpKind::Ipv4 { df: true }
+        );
+        assert_eq!(kind(&frame(4, 0, &[0; 8], 0)), IpKind::Ipv4 { df: false });
         let altered = |at: usize, value| {
             let mut frame = frame(0, 0, &[0; 8], 0);
             frame[at] = value;
             kind(&frame)
         };
-        assert_eq!(altered(14, 0x44), Kind::Other, "header of 16 bytes");
+        assert_eq!(altered(14, 0x44), IpKind::Other, "header of 16 bytes");
         assert_eq!(
             altered(14, 0x48),
-            Kind::Other,
+            IpKind::Other,
             "header longer than the packet"
         );
         assert_eq!(
             altered(17, 0),
-            Kind::Ipv4 { df: false },
+            IpKind::Ipv4 { df: false },
             "length 0: the frame's"
         );
-        assert_eq!(altered(13, 6), Kind::Other);
-        assert_eq!(kind(&frame(0, 0, &[], 0)[..33]), Kind::Other);
-        assert_eq!(kind(&[&[0; 12][..], &[0x86, 0xdd]].concat()), Kind::Ipv6);
-        assert_eq!(kind(&[0; 13]), Kind::Other);
+        assert_eq!(altered(13, 6), IpKind::Other);
+        assert_eq!(kind(&frame(0, 0, &[], 0)[..33]), IpKind::Other);
+        assert_eq!(kind(&[&[0; 12][..], &[0x86, 0xdd]].concat()), IpKind::Ipv6);
+        assert_eq!(kind(&[0; 13]), IpKind::Other);
     }
 
     #[test]

@@ -1,7 +1,9 @@
-//! Sending side of a sleeve worker thread: chooses for each frame the DF or the fragmentable path to its next hop,
-//! and fragments, rejects or drops frames that are too long (wire.md 6.8).
+//! Sending side of a sleeve worker thread: chooses for each frame the DF or the fragmentable path
+//! to its next hop, and fragments, rejects or drops frames that are too long (wire.md 6.8).
 //!
-//! Each worker has its own `FrameSender`, which looks up next hops in the current snapshot and fills the thread's send queue. It also writes frames to the TAP, and holds back frames whose path is not open yet.
+//! Each worker has its own `FrameSender`, which looks up next hops in the current snapshot and
+//! fills the thread's send queue. It also writes frames to the TAP, and holds back frames whose
+//! path is not open yet.
 
 use std::io::IoSlice;
 use std::sync::{Arc, PoisonError};
@@ -9,21 +11,21 @@ use std::sync::{Arc, PoisonError};
 use weave_common::{ip_addr, multicast};
 
 use super::allowed;
-use super::coalesce::{Sink, write_single};
-use super::fragment::{self, Kind};
+use super::coalesce::{FrameSink, write_single};
+use super::fragment::{self, IpKind};
 use super::icmp::{self, IPV6_MIN_MTU};
 use super::packet::{Df, ETH_LEN};
-use super::reassembly::{Content, Fragment};
-use super::segment::Frames;
+use super::reassembly::{FragmentContent, FragmentHeader};
+use super::segment::TapFrames;
 use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
-use super::snapshot::{Connection, Snapshot, SnapshotReader};
+use super::snapshot::{SleeveSnapshot, SnapshotReader, WorkerConnection};
 use super::tap::Tap;
-use super::{FrameSource, Limits, NextHop, Transport, ecn};
+use super::{FrameSource, NextHop, SleeveLimits, SleeveTransport, ecn};
 
 /// Why frames go to a next hop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Delivery {
+pub(crate) enum DeliveryKind {
     /// They are one copy of a broadcast.
     Flood,
     /// It leads to their destination.
@@ -34,7 +36,7 @@ pub(crate) enum Delivery {
 
 /// Handling of a frame, depending on its length and the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Handling {
+enum FrameHandling {
     SendDf,
     SendFragmentable,
     /// Drop the frame and send an ICMP "too big" error to its source.
@@ -44,21 +46,25 @@ enum Handling {
 }
 
 /// Returns how to handle a frame of `len` bytes (wire.md 6.8).
-fn handling(kind: Kind, len: usize, limits: Limits, flooded: bool) -> Handling {
+fn handling(kind: IpKind, len: usize, limits: SleeveLimits, flooded: bool) -> FrameHandling {
     let fits_in = |mtu: u16| len <= usize::from(mtu) + ETH_LEN;
     let fits = fits_in(limits.mtu);
 
     match kind {
-        Kind::Ipv4 { df: true } | Kind::Ipv6 if fits => Handling::SendDf,
-        // A flood is fragmented, because no ICMP error can be sent for it, and the neighbour's containers may not accept a longer frame.
-        Kind::Ipv4 { .. } | Kind::Ipv6 if flooded && !fits => Handling::Fragment,
-        Kind::Ipv4 { df: true } => Handling::ReportTooBig,
-        // Weave Net 2 sends oversized IPv6 packets without an ICMP error, and they get lost (wire.md 12.17).
-        Kind::Ipv6 if !fits_in(IPV6_MIN_MTU) => Handling::ReportTooBig,
-        Kind::Ipv4 { .. } | Kind::Ipv6 if limits.fragmentation => Handling::SendFragmentable,
-        Kind::Ipv4 { .. } if fits => Handling::SendDf,
-        Kind::Ipv4 { .. } | Kind::Ipv6 => Handling::Fragment,
-        Kind::Other => Handling::SendFragmentable,
+        IpKind::Ipv4 { df: true } | IpKind::Ipv6 if fits => FrameHandling::SendDf,
+        // A flood is fragmented, because no ICMP error can be sent for it, and the neighbour's
+        // containers may not accept a longer frame.
+        IpKind::Ipv4 { .. } | IpKind::Ipv6 if flooded && !fits => FrameHandling::Fragment,
+        IpKind::Ipv4 { df: true } => FrameHandling::ReportTooBig,
+        // Weave Net 2 sends oversized IPv6 packets without an ICMP error, and they get lost
+        // (wire.md 12.17).
+        IpKind::Ipv6 if !fits_in(IPV6_MIN_MTU) => FrameHandling::ReportTooBig,
+        IpKind::Ipv4 { .. } | IpKind::Ipv6 if limits.fragmentation => {
+            FrameHandling::SendFragmentable
+        }
+        IpKind::Ipv4 { .. } if fits => FrameHandling::SendDf,
+        IpKind::Ipv4 { .. } | IpKind::Ipv6 => FrameHandling::Fragment,
+        IpKind::Other => FrameHandling::SendFragmentable,
     }
 }
 
@@ -67,15 +73,17 @@ pub(crate) fn is_for_group(frame: &[u8]) -> bool {
     frame.first().is_some_and(|byte| byte & 1 != 0)
 }
 
-/// Chooses how frames travel on a sleeve connection, and counts them for the sampler. Returns `None` if they need a relay and there is none.
+/// Chooses how frames travel on a sleeve connection, and counts them for the sampler. Returns
+/// `None` if they need a relay and there is none.
 fn resolve_sleeve<'a>(
-    snapshot: &'a Snapshot,
-    connection: &'a Arc<Connection>,
-    frames: &Frames<'_>,
-    delivery: Delivery,
+    snapshot: &'a SleeveSnapshot,
+    connection: &'a Arc<WorkerConnection>,
+    frames: &TapFrames<'_>,
+    delivery: DeliveryKind,
     class: u8,
-) -> Option<(ResolvedNextHop<'a>, Limits)> {
-    // If the neighbour would discard a congestion mark, clear the ECN field, so that routers drop the packets instead.
+) -> Option<(ResolvedNextHop<'a>, SleeveLimits)> {
+    // If the neighbour would discard a congestion mark, clear the ECN field, so that routers drop
+    // the packets instead.
     let class = if connection.ecn {
         class
     } else {
@@ -87,19 +95,20 @@ fn resolve_sleeve<'a>(
         .map(|index| frames.len(index) as u64)
         .sum();
     let is_traffic = match delivery {
-        Delivery::Unicast => true,
-        // Every host floods now and then. That must not make all relayed pairs of hosts start hole punching.
-        Delivery::Flood => connection.state.transport != Transport::Relay,
-        Delivery::Announcement => false,
+        DeliveryKind::Unicast => true,
+        // Every host floods now and then. That must not make all relayed pairs of hosts start hole
+        // punching.
+        DeliveryKind::Flood => connection.state.transport != SleeveTransport::Relay,
+        DeliveryKind::Announcement => false,
     };
     if is_traffic {
         connection.peer.frames.count_sent(count, bytes);
     }
 
     let resolved = match connection.state.transport {
-        Transport::Udp | Transport::Tcp => ResolvedNextHop::Sleeve(connection, class),
-        Transport::MtuLimited => ResolvedNextHop::Fragments(connection, connection),
-        Transport::Relay => {
+        SleeveTransport::Udp | SleeveTransport::Tcp => ResolvedNextHop::Sleeve(connection, class),
+        SleeveTransport::MtuLimited => ResolvedNextHop::Fragments(connection, connection),
+        SleeveTransport::Relay => {
             let relay = snapshot.relay(connection.remote)?;
             relay.peer.frames.count_sent(count, bytes);
             ResolvedNextHop::Fragments(connection, relay)
@@ -120,7 +129,7 @@ pub(crate) struct FrameSender {
 }
 
 /// Writes frames to the TAP.
-impl Sink for FrameSender {
+impl FrameSink for FrameSender {
     fn write(&mut self, parts: &[IoSlice<'_>], segments: usize) {
         let counters = &self.context.counters;
         match self.tap.write(parts) {
@@ -153,9 +162,14 @@ impl FrameSender {
     }
 
     /// Queues frames for one peer, through the next hop on the route there.
-    pub(crate) fn unicast(&mut self, snapshot: &Snapshot, peers: PeerPair, frames: &Frames<'_>) {
+    pub(crate) fn unicast(
+        &mut self,
+        snapshot: &SleeveSnapshot,
+        peers: PeerPair,
+        frames: &TapFrames<'_>,
+    ) {
         match snapshot.tables.unicast.get(&peers.dst) {
-            Some(next_hop) => self.send(snapshot, *next_hop, peers, frames, Delivery::Unicast),
+            Some(next_hop) => self.send(snapshot, *next_hop, peers, frames, DeliveryKind::Unicast),
             None => self.context.counters.drop_no_route.count(),
         }
     }
@@ -165,7 +179,7 @@ impl FrameSender {
         &mut self,
         reader: &mut SnapshotReader,
         peers: PeerPair,
-        frames: &Frames<'_>,
+        frames: &TapFrames<'_>,
     ) {
         let context = Arc::clone(&self.context);
         let now = context.now();
@@ -178,7 +192,8 @@ impl FrameSender {
             }
         }
 
-        // New tables are published before the held frames are sent, so check the latest ones under the lock. Otherwise this frame could be left waiting for a path that is already open.
+        // New tables are published before the held frames are sent, so check the latest ones under
+        // the lock. Otherwise this frame could be left waiting for a path that is already open.
         let snapshot = reader.latest();
         if snapshot.tables.unicast.contains_key(&peers.dst) {
             drop(held);
@@ -197,7 +212,7 @@ impl FrameSender {
     }
 
     /// Sends the held frames whose peers have got a path.
-    pub(crate) fn send_held(&mut self, snapshot: &Snapshot) {
+    pub(crate) fn send_held(&mut self, snapshot: &SleeveSnapshot) {
         let mut held = self
             .context
             .held
@@ -213,15 +228,21 @@ impl FrameSender {
                 src: frame.src,
                 dst,
             };
-            self.unicast(snapshot, peers, &Frames::single(&frame.bytes));
+            self.unicast(snapshot, peers, &TapFrames::single(&frame.bytes));
         }
 
         self.flush();
     }
 
-    /// Queues copies of the frames for all next hops in the broadcast tree of `peers.src`, except the
-    /// neighbour `peers.dst`, from which they came. For frames of this host, `peers.dst` is this host.
-    pub(crate) fn flood(&mut self, snapshot: &Snapshot, peers: PeerPair, frames: &Frames<'_>) {
+    /// Queues copies of the frames for all next hops in the broadcast tree of `peers.src`, except
+    /// the neighbour `peers.dst`, from which they came. For frames of this host, `peers.dst` is
+    /// this host.
+    pub(crate) fn flood(
+        &mut self,
+        snapshot: &SleeveSnapshot,
+        peers: PeerPair,
+        frames: &TapFrames<'_>,
+    ) {
         let Some(tree) = snapshot.tables.floods.get(&peers.src) else {
             return;
         };
@@ -267,18 +288,18 @@ impl FrameSender {
                 src: peers.src,
                 dst: *neighbour,
             };
-            self.send(snapshot, *next_hop, peers, frames, Delivery::Flood);
+            self.send(snapshot, *next_hop, peers, frames, DeliveryKind::Flood);
         }
     }
 
     /// Queues frames for one next hop.
     pub(crate) fn send(
         &mut self,
-        snapshot: &Snapshot,
+        snapshot: &SleeveSnapshot,
         next_hop: NextHop,
         peers: PeerPair,
-        frames: &Frames<'_>,
-        delivery: Delivery,
+        frames: &TapFrames<'_>,
+        delivery: DeliveryKind,
     ) {
         let class = ecn::class(frames.head()) & self.context.copied;
         let resolved = match next_hop {
@@ -292,7 +313,7 @@ impl FrameSender {
                     return self.context.counters.drop_no_short_id.count();
                 };
 
-                let limits = Limits {
+                let limits = SleeveLimits {
                     mtu,
                     max_payload: u16::MAX,
                     fragmentation: false,
@@ -308,16 +329,16 @@ impl FrameSender {
         };
 
         let kind = fragment::kind(frames.head());
-        let flooded = delivery == Delivery::Flood || is_for_group(frames.head());
+        let flooded = delivery == DeliveryKind::Flood || is_for_group(frames.head());
 
         for index in 0..frames.count() {
             let len = frames.len(index);
             let handling = handling(kind, len, limits, flooded);
             match handling {
-                Handling::SendDf | Handling::SendFragmentable => {
+                FrameHandling::SendDf | FrameHandling::SendFragmentable => {
                     let Some(out) = self.send_queue.reserve(
                         &resolved,
-                        Df::from(handling == Handling::SendDf),
+                        Df::from(handling == FrameHandling::SendDf),
                         peers,
                         len,
                     ) else {
@@ -325,17 +346,17 @@ impl FrameSender {
                     };
                     frames.write(index, out);
                 }
-                Handling::ReportTooBig | Handling::Fragment => {
+                FrameHandling::ReportTooBig | FrameHandling::Fragment => {
                     let mut frame = std::mem::take(&mut self.scratch);
                     frame.resize(len, 0);
                     frames.write(index, &mut frame);
-                    if handling == Handling::Fragment {
+                    if handling == FrameHandling::Fragment {
                         self.fragment_and_queue(&resolved, peers, &frame, limits.mtu);
                     } else {
                         self.report_too_big(snapshot, peers, &frame, limits.mtu);
                     }
                     self.scratch = frame;
-                    if handling == Handling::ReportTooBig {
+                    if handling == FrameHandling::ReportTooBig {
                         return;
                     }
                 }
@@ -346,12 +367,12 @@ impl FrameSender {
     /// Queues another peer's fragment for a neighbour.
     pub(crate) fn relay_fragment(
         &mut self,
-        next: &Arc<Connection>,
+        next: &Arc<WorkerConnection>,
         peers: PeerPair,
-        fragment: Fragment,
+        fragment: FragmentHeader,
         data: &[u8],
     ) {
-        if fragment.content == Content::Frames {
+        if fragment.content == FragmentContent::Frames {
             next.peer.frames.count_sent(1, data.len() as u64);
         }
         self.send_queue.push_fragments(next, peers, fragment, data);
@@ -379,12 +400,12 @@ impl FrameSender {
         }
     }
 
-    /// Handles a frame for this host that exceeds the containers' MTU, which the bridge would drop silently:
-    /// fragments the packet, or sends an ICMP error to its source. Returns false if the frame fits or cannot
-    /// be handled, and must be delivered as it is.
+    /// Handles a frame for this host that exceeds the containers' MTU, which the bridge would drop
+    /// silently: fragments the packet, or sends an ICMP error to its source. Returns false if the
+    /// frame fits or cannot be handled, and must be delivered as it is.
     pub(crate) fn handle_oversized(
         &mut self,
-        snapshot: &Snapshot,
+        snapshot: &SleeveSnapshot,
         peers: PeerPair,
         frame: &[u8],
         tag: Option<u16>,
@@ -395,12 +416,12 @@ impl FrameSender {
         }
 
         match fragment::kind(frame) {
-            Kind::Ipv6 if mtu < IPV6_MIN_MTU => return false,
-            Kind::Other => return false,
-            Kind::Ipv4 { df: true } | Kind::Ipv6 if !is_for_group(frame) => {
+            IpKind::Ipv6 if mtu < IPV6_MIN_MTU => return false,
+            IpKind::Other => return false,
+            IpKind::Ipv4 { df: true } | IpKind::Ipv6 if !is_for_group(frame) => {
                 self.report_too_big(snapshot, peers, frame, mtu)
             }
-            Kind::Ipv4 { .. } | Kind::Ipv6 => {
+            IpKind::Ipv4 { .. } | IpKind::Ipv6 => {
                 let mut fragment = std::mem::take(&mut self.fragment);
                 let fragments = fragment::split(frame, mtu, &mut fragment, |fragment| {
                     write_single(fragment, 0, tag, self)
@@ -417,7 +438,13 @@ impl FrameSender {
     }
 
     /// Sends an ICMP "too big" error from the destination peer back to the source peer.
-    fn report_too_big(&mut self, snapshot: &Snapshot, peers: PeerPair, frame: &[u8], mtu: u16) {
+    fn report_too_big(
+        &mut self,
+        snapshot: &SleeveSnapshot,
+        peers: PeerPair,
+        frame: &[u8],
+        mtu: u16,
+    ) {
         let Some(answer) = icmp::too_big(frame, mtu) else {
             return self.context.counters.drop_too_big.count();
         };
@@ -431,14 +458,18 @@ impl FrameSender {
             let tag = self.tag(snapshot, back.src);
             write_single(&answer, 0, tag, self);
         } else {
-            self.unicast(snapshot, back, &Frames::single(&answer));
+            self.unicast(snapshot, back, &TapFrames::single(&answer));
         }
     }
 
-    /// Returns the VLAN ID that marks the source peer of a frame on the TAP: its short ID. `None` if there is
-    /// no fast path or the peer has no short ID.
+    /// Returns the VLAN ID that marks the source peer of a frame on the TAP: its short ID. `None`
+    /// if there is no fast path or the peer has no short ID.
     #[must_use]
-    pub(crate) fn tag(&self, snapshot: &Snapshot, src: weave_types::name::PeerName) -> Option<u16> {
+    pub(crate) fn tag(
+        &self,
+        snapshot: &SleeveSnapshot,
+        src: weave_types::name::PeerName,
+    ) -> Option<u16> {
         match self.context.source {
             FrameSource::Bpf | FrameSource::Ovs => snapshot
                 .tables

@@ -1,5 +1,5 @@
-//! Properties checked by the fuzz targets `sleeve_*` in `tests/fuzz/`, and by ordinary tests with mutated input.
-//! See `weave-ctl/control/mesh/src/fuzzing.rs`.
+//! Properties checked by the fuzz targets `sleeve_*` in `tests/fuzz/`, and by ordinary tests with
+//! mutated input. See `weave-ctl/control/mesh/src/fuzzing.rs`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,13 +7,14 @@ use std::time::Duration;
 use weave_mesh::crypto::SessionKey;
 use weave_types::Now;
 
-use super::packet::{self, Df, Headers, SEALED_OVERHEAD};
+use super::packet::{self, Df, SEALED_OVERHEAD, SleeveHeaders};
 use super::seal::{OpenError, Opener, Sealer};
-use super::{PathEvent, Session, fragment, icmp};
-use weave_paths::weave_net::forwarder::{Action, Forwarder};
+use super::{PathEvent, SleeveEncryption, fragment, icmp};
+use weave_paths::weave_net::forwarder::{Forwarder, ForwarderAction};
 use weave_paths::weave_net::pmtu::MIN_MTU;
 
-/// Decodes any bytes as an unencrypted packet. Encoding the decoded records must give the same records.
+/// Decodes any bytes as an unencrypted packet. Encoding the decoded records must give the same
+/// records.
 pub fn packet(data: &[u8]) {
     let Ok((_, records)) = packet::split(data) else {
         return;
@@ -37,7 +38,7 @@ pub fn packet(data: &[u8]) {
             );
         }
 
-        if let Some((fragment, data)) = super::reassembly::Fragment::parse(record.frame) {
+        if let Some((fragment, data)) = super::reassembly::FragmentHeader::parse(record.frame) {
             assert!(record.frame.starts_with(&fragment.header()));
             assert!(
                 reassembler
@@ -55,8 +56,8 @@ pub fn packet(data: &[u8]) {
     assert!(packet::records(&written).eq(read.into_iter().map(Ok)));
 }
 
-/// Decrypts arbitrary bytes as an encrypted packet, which must fail. The same bytes, encrypted here, must be accepted
-/// once.
+/// Decrypts arbitrary bytes as an encrypted packet, which must fail. The same bytes, encrypted
+/// here, must be accepted once.
 pub fn open(data: &[u8]) {
     let opener = Opener::new(&fixed_session(false));
     let mut forged = data.to_vec();
@@ -78,20 +79,21 @@ pub fn open(data: &[u8]) {
 }
 
 /// Returns one end of a session with a fixed key.
-fn fixed_session(outbound: bool) -> Session {
-    Session {
+fn fixed_session(outbound: bool) -> SleeveEncryption {
+    SleeveEncryption {
         key: SessionKey::new([7; 32]),
         outbound,
         aes_gcm: false,
     }
 }
 
-/// Feeds a [`Forwarder`] with events in any order. Each event has three bytes: type and two bytes of data.
+/// Feeds a [`Forwarder`] with events in any order. Each event has three bytes: type and two bytes
+/// of data.
 pub fn forwarder(data: &[u8]) {
     let first = data.first().copied().unwrap_or_default();
     let address = |port| SocketAddr::from(([10, 0, 0, 1], port));
     let remote = (first & 1 != 0).then_some(address(6783));
-    let headers = Headers {
+    let headers = SleeveHeaders {
         ipv6: false,
         sealed: first & 4 != 0,
     };
@@ -133,18 +135,27 @@ pub fn forwarder(data: &[u8]) {
     }
 }
 
-type State = (bool, Option<SocketAddr>, super::Limits);
+type State = (bool, Option<SocketAddr>, super::SleeveLimits);
 
 /// Checks that every change is reported by an action, and that the limits stay within bounds.
-fn check(forwarder: &Forwarder, before: State, actions: &[Action]) {
+fn check(forwarder: &Forwarder, before: State, actions: &[ForwarderAction]) {
     let reported = |action| actions.contains(&action);
-    assert_eq!(before.0 != forwarder.usable(), reported(Action::Changed));
-    assert_eq!(before.1 != forwarder.remote(), reported(Action::Moved));
-    assert_eq!(before.2 != forwarder.limits(), reported(Action::Limits));
+    assert_eq!(
+        before.0 != forwarder.usable(),
+        reported(ForwarderAction::Changed)
+    );
+    assert_eq!(
+        before.1 != forwarder.remote(),
+        reported(ForwarderAction::Moved)
+    );
+    assert_eq!(
+        before.2 != forwarder.limits(),
+        reported(ForwarderAction::Limits)
+    );
 
     let sends = actions
         .iter()
-        .any(|action| matches!(action, Action::Send(_)));
+        .any(|action| matches!(action, ForwarderAction::Send(_)));
     assert!(!sends || forwarder.remote().is_some());
 
     let limits = forwarder.limits();
@@ -152,7 +163,8 @@ fn check(forwarder: &Forwarder, before: State, actions: &[Action]) {
     assert!(actions.len() < 10);
 }
 
-/// Fragments any frame of a container, and creates an ICMP error for it. The first two bytes are the MTU.
+/// Fragments any frame of a container, and creates an ICMP error for it. The first two bytes are
+/// the MTU.
 pub fn frame(data: &[u8]) {
     let Some((mtu, frame)) = data.split_first_chunk::<2>() else {
         return;
@@ -162,7 +174,7 @@ pub fn frame(data: &[u8]) {
     let mut scratch = Vec::new();
     let _ = packet::kind(frame);
     let kind = match fragment::kind(frame) {
-        fragment::Kind::Ipv4 { .. } => fragment::Kind::Ipv4 { df: false },
+        fragment::IpKind::Ipv4 { .. } => fragment::IpKind::Ipv4 { df: false },
         other => other,
     };
     fragment::split(frame, mtu, &mut scratch, |fragment| {
@@ -211,7 +223,8 @@ mod tests {
 
     #[test]
     fn forwarder() {
-        // Heartbeat, acknowledgement, path MTU of 1500 bytes, its test, time, a smaller path MTU, more time.
+        // Heartbeat, acknowledgement, path MTU of 1500 bytes, its test, time, a smaller path MTU,
+        // more time.
         let start = [
             [0, 0x1a, 0x7f],
             [4, 1, 0],

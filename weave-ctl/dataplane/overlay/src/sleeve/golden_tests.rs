@@ -1,5 +1,5 @@
-//! Tests with packets captured from Weave Net 2: the decoder accepts them, and the encoder produces the same
-//! bytes.
+//! Tests with packets captured from Weave Net 2: the decoder accepts them, and the encoder produces
+//! the same bytes.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -9,15 +9,15 @@ use weave_mesh::crypto::SessionKey;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::cipher::Cipher;
+use super::cipher::SecretboxCipher;
 use super::fragment::{
     self,
     tests::{Parts, assemble},
 };
-use super::packet::{self, Headers, Kind, PLAIN_OVERHEAD, SEALED_OVERHEAD};
+use super::packet::{self, PLAIN_OVERHEAD, SEALED_OVERHEAD, SleeveFrameKind, SleeveHeaders};
 use super::seal::{OpenError, Opener};
-use super::{PathEvent, Session, SpecialFrame};
-use weave_paths::weave_net::forwarder::{Action, CONTROL_ACK, CONTROL_MTU, Forwarder};
+use super::{PathEvent, SleeveEncryption, SpecialFrame};
+use weave_paths::weave_net::forwarder::{CONTROL_ACK, CONTROL_MTU, Forwarder, ForwarderAction};
 
 const PLAIN: &[u8] = include_bytes!("../../../../../tests/testkit/fixtures/pcap/01-plain-udp.pcap");
 const SEALED: &[u8] =
@@ -100,7 +100,7 @@ fn name(host: u8) -> PeerName {
 
 /// Summary of the records in a capture.
 #[derive(Default)]
-struct Capture {
+struct CaptureSummary {
     /// Connection UIDs by the two hosts of the connection, the lower number first.
     conn_uids: BTreeMap<(u8, u8), BTreeSet<u64>>,
     specials: Vec<(u8, SpecialFrame)>,
@@ -108,9 +108,9 @@ struct Capture {
     relayed: usize,
 }
 
-impl Capture {
-    /// Adds the records of a decrypted packet to the summary, and checks that the encoder produces the same
-    /// bytes.
+impl CaptureSummary {
+    /// Adds the records of a decrypted packet to the summary, and checks that the encoder produces
+    /// the same bytes.
     fn check_records(&mut self, datagram: &Datagram, records: &[u8]) {
         let mut written = Vec::new();
         for record in packet::records(records) {
@@ -120,7 +120,7 @@ impl Capture {
             assert!(known.contains(&record.src) && known.contains(&record.dst));
 
             match packet::kind(record.frame) {
-                Kind::Special(special) => {
+                SleeveFrameKind::Special(special) => {
                     assert_eq!(
                         (record.src, record.dst),
                         (name(datagram.from), name(datagram.to))
@@ -137,7 +137,7 @@ impl Capture {
                     packet::append_special(&mut written, record.src, record.dst, special);
                 }
                 kind => {
-                    assert_eq!(kind, Kind::Data);
+                    assert_eq!(kind, SleeveFrameKind::Data);
                     self.relayed += usize::from(
                         record.src != name(datagram.from) || record.dst != name(datagram.to),
                     );
@@ -159,8 +159,8 @@ impl Capture {
     }
 }
 
-fn plain(pcap: &[u8], packets: usize) -> Capture {
-    let mut capture = Capture::default();
+fn plain(pcap: &[u8], packets: usize) -> CaptureSummary {
+    let mut capture = CaptureSummary::default();
     let datagrams = datagrams(pcap);
     assert_eq!(datagrams.len(), packets);
 
@@ -176,9 +176,9 @@ fn plain(pcap: &[u8], packets: usize) -> Capture {
     capture
 }
 
-/// Returns opener and cipher for both directions of each logged connection, by sender and receiver. The
-/// opener decrypts as the receiver, the cipher encrypts as the sender.
-fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, Cipher)> {
+/// Returns opener and cipher for both directions of each logged connection, by sender and receiver.
+/// The opener decrypts as the receiver, the cipher encrypts as the sender.
+fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, SecretboxCipher)> {
     let mut keys = HashMap::new();
     for line in keylog.lines() {
         let fields: HashMap<_, _> = line.split(' ').filter_map(|f| f.split_once('=')).collect();
@@ -194,11 +194,11 @@ fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, Cipher)> {
         let outbound = fields["outbound"] == "true";
         for (from, to, outbound) in [(remote, local, outbound), (local, remote, !outbound)] {
             let key = key.clone();
-            let theirs = Cipher::new(&key, !outbound);
+            let theirs = SecretboxCipher::new(&key, !outbound);
             keys.insert(
                 (from, to),
                 (
-                    Opener::new(&Session {
+                    Opener::new(&SleeveEncryption {
                         key,
                         outbound,
                         aes_gcm: false,
@@ -212,9 +212,9 @@ fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, Cipher)> {
     keys
 }
 
-fn sealed(pcap: &[u8], packets: usize, keylog: &str) -> Capture {
+fn sealed(pcap: &[u8], packets: usize, keylog: &str) -> CaptureSummary {
     let keys = keys(keylog);
-    let mut capture = Capture::default();
+    let mut capture = CaptureSummary::default();
     let datagrams = datagrams(pcap);
     assert_eq!(datagrams.len(), packets);
 
@@ -301,8 +301,8 @@ fn relayed_packets_match_the_capture() {
     assert!(capture.relayed > 0);
 }
 
-/// Runs the MTU search in the place of Weave Net 2: the kernel reports a path MTU of 1500 bytes, and packets
-/// of up to 1300 bytes arrive. The tests must be those in the capture.
+/// Runs the MTU search in the place of Weave Net 2: the kernel reports a path MTU of 1500 bytes,
+/// and packets of up to 1300 bytes arrive. The tests must be those in the capture.
 #[test]
 fn the_mtu_search_sends_the_tests_of_weave_net_2() {
     let captured = plain(BLACK_HOLE, 84)
@@ -316,7 +316,7 @@ fn the_mtu_search_sends_the_tests_of_weave_net_2() {
         });
 
     let there = SocketAddr::from(([172, 31, 0, 2], 6783));
-    let mut forwarder = Forwarder::new(Now::ZERO, 1, Some(there), Headers::default());
+    let mut forwarder = Forwarder::new(Now::ZERO, 1, Some(there), SleeveHeaders::default());
     let mut actions = forwarder.on_control(Now::ZERO, CONTROL_ACK, &[]);
     actions.extend(forwarder.on_event(Now::ZERO, PathEvent::TooBig { path_mtu: 1500 }));
 
@@ -325,7 +325,7 @@ fn the_mtu_search_sends_the_tests_of_weave_net_2() {
     // The capture ends before either side verifies the result.
     while now < Now::from_secs(20) {
         for action in std::mem::take(&mut actions) {
-            if let Action::Send(SpecialFrame::MtuTest { mtu }) = action {
+            if let ForwarderAction::Send(SpecialFrame::MtuTest { mtu }) = action {
                 tested.push(mtu);
                 if mtu + 62 <= 1300 {
                     actions.extend(forwarder.on_control(now, CONTROL_MTU, &mtu.to_be_bytes()));

@@ -1,6 +1,7 @@
 //! Frames that wait for the path to their peer (wire.md 14.9). No I/O.
 //!
-//! Invariant: the bytes of all frames are bounded, and so are the shares of one container, and of its frames for one peer.
+//! Invariant: the bytes of all frames are bounded, and so are the shares of one container, and of
+//! its frames for one peer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,13 +14,16 @@ use super::outgoing::macs;
 
 /// Time after which a frame is dropped. Its sender has repeated it by then, or given up.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of one container's frames for one peer, in bytes: about a socket's default send buffer.
+/// Maximum size of one container's frames for one peer, in bytes: about a socket's default send
+/// buffer.
 const MAX_PEER_BYTES: usize = 256 << 10;
-/// Maximum size of all frames, in bytes. A container gets more room only while more is free than it has.
+/// Maximum size of all frames, in bytes. A container gets more room only while more is free than it
+/// has.
 const MAX_BYTES: usize = 8 << 20;
 /// Size that a frame counts for beyond its length, in bytes.
 const FRAME_OVERHEAD: usize = 64;
-/// Interval at which the demand for a peer is reported again, as the daemon drops reports when it is busy.
+/// Interval at which the demand for a peer is reported again, as the daemon drops reports when it
+/// is busy.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Frame that waits.
@@ -42,12 +46,12 @@ impl HeldFrame {
 
 /// Size of a set of frames, in bytes.
 #[derive(Default)]
-struct Usage {
+struct HeldUsage {
     total: usize,
     by_sender: BTreeMap<Mac, usize>,
 }
 
-impl Usage {
+impl HeldUsage {
     fn of(&self, sender: Mac) -> usize {
         self.by_sender.get(&sender).copied().unwrap_or_default()
     }
@@ -67,20 +71,20 @@ impl Usage {
 }
 
 #[derive(Default)]
-struct Queue {
+struct HeldQueue {
     frames: VecDeque<HeldFrame>,
-    usage: Usage,
+    usage: HeldUsage,
     report_at: Now,
 }
 
 /// Waiting frames, by destination peer.
 #[derive(Default)]
-pub(crate) struct Held {
-    queues: BTreeMap<PeerName, Queue>,
-    usage: Usage,
+pub(crate) struct HeldFrames {
+    queues: BTreeMap<PeerName, HeldQueue>,
+    usage: HeldUsage,
 }
 
-impl Held {
+impl HeldFrames {
     /// Notes a frame for a peer, and returns whether the daemon has to be told.
     pub(crate) fn count_demand(&mut self, now: Now, dst: PeerName) -> bool {
         let queue = self.queues.entry(dst).or_default();
@@ -131,7 +135,8 @@ impl Held {
         count
     }
 
-    /// Removes the frames of the peers that no longer wait, and returns them in order, each with its peer.
+    /// Removes the frames of the peers that no longer wait, and returns them in order, each with
+    /// its peer.
     pub(crate) fn take(
         &mut self,
         has_path: impl Fn(PeerName) -> bool,
@@ -158,7 +163,7 @@ mod tests {
     }
 
     /// Adds frames until one is refused, and returns their number.
-    fn fill(held: &mut Held, now: Now, dst: u64) -> usize {
+    fn fill(held: &mut HeldFrames, now: Now, dst: u64) -> usize {
         let accepted = (0..)
             .take_while(|_| held.push(now, name(1), name(dst), vec![0; 1024 - FRAME_OVERHEAD]));
         accepted.count()
@@ -166,7 +171,7 @@ mod tests {
 
     #[test]
     fn no_peer_takes_all_room_and_old_frames_give_theirs_back() {
-        let mut held = Held::default();
+        let mut held = HeldFrames::default();
         let counts = Vec::from_iter((2..20).map(|dst| fill(&mut held, Now::ZERO, dst)));
         assert_eq!(counts[..16], [256; 16]);
         assert_eq!(counts[16..], [0; 2]);
@@ -181,7 +186,7 @@ mod tests {
 
     #[test]
     fn one_container_leaves_room_for_the_others() {
-        let mut held = Held::default();
+        let mut held = HeldFrames::default();
         for dst in 2..100 {
             fill(&mut held, Now::ZERO, dst);
         }

@@ -1,5 +1,5 @@
-//! ICMP errors for packets that are too big: ICMP "fragmentation needed" (wire.md 6.10) and ICMPv6 "packet
-//! too big" (RFC 4443, wire.md 12.17).
+//! ICMP errors for packets that are too big: ICMP "fragmentation needed" (wire.md 6.10) and ICMPv6
+//! "packet too big" (RFC 4443, wire.md 12.17).
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -13,11 +13,11 @@ const IPV6_HEADER_LEN: usize = 40;
 /// Length of an ICMP header, in bytes.
 const ICMP_HEADER_LEN: usize = 8;
 
-/// Returns the ICMP error for a frame whose IP packet is longer than `mtu`: a complete Ethernet frame,
-/// addressed to the source of the original one.
+/// Returns the ICMP error for a frame whose IP packet is longer than `mtu`: a complete Ethernet
+/// frame, addressed to the source of the original one.
 ///
-/// Returns `None` if no error must be sent: for ICMP errors, multicast addresses, fragments other than the
-/// first, frames without an IP packet, and IPv6 packets of up to [`IPV6_MIN_MTU`] bytes.
+/// Returns `None` if no error must be sent: for ICMP errors, multicast addresses, fragments other
+/// than the first, frames without an IP packet, and IPv6 packets of up to [`IPV6_MIN_MTU`] bytes.
 #[must_use]
 pub(crate) fn too_big(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let (ethernet, packet) = frame.split_first_chunk::<ETH_LEN>()?;
@@ -134,8 +134,9 @@ fn is_special_ipv6(ip: Ipv6Addr) -> bool {
     ip.is_multicast() || ip.is_unspecified() || ip.is_loopback()
 }
 
-/// Returns whether an IPv6 packet may be answered by an ICMPv6 error: it must not be an ICMPv6 error, a
-/// redirect, or a fragment other than the first. Follows the chain of extension headers from `next`.
+/// Returns whether an IPv6 packet may be answered by an ICMPv6 error: it must not be an ICMPv6
+/// error, a redirect, or a fragment other than the first. Follows the chain of extension headers
+/// from `next`.
 fn may_be_answered(mut next: u8, mut rest: &[u8]) -> bool {
     loop {
         let length = match (next, rest) {
@@ -166,7 +167,8 @@ mod tests {
     use super::super::fragment::tests::frame;
     use super::*;
 
-    /// Returns an IPv6 frame with `payload` behind the fixed header. `next` is the type of the next header.
+    /// Returns an IPv6 frame with `payload` behind the fixed header. `next` is the type of the next
+    /// header.
     fn frame6(next: u8, payload: &[u8]) -> Vec<u8> {
         let mut frame = vec![
             2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 0x86, 0xdd, 0x60, 1, 2, 3,

@@ -1,7 +1,9 @@
-//! Incoming half of a worker: reads packets from its UDP sockets, writes frames for this host to the TAP,
-//! and relays other frames.
+//! Incoming half of a worker: reads packets from its UDP sockets, writes frames for this host to
+//! the TAP, and relays other frames.
 //!
-//! Packets arrive in UDP, on a peer's TCP stream, or in fragments through a relay. Each is decrypted and split into records, and each record is then reported to the daemon as a special frame, reassembled, delivered or relayed.
+//! Packets arrive in UDP, on a peer's TCP stream, or in fragments through a relay. Each is
+//! decrypted and split into records, and each record is then reported to the daemon as a special
+//! frame, reassembled, delivered or relayed.
 
 use std::io::IoSliceMut;
 use std::net::SocketAddr;
@@ -9,49 +11,49 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use quinn_udp::RecvMeta;
-use weave_common::allowed::{Authority, Packet};
+use weave_common::allowed::{MacAuthority, Packet};
 use weave_common::ecn::may_mark;
 use weave_common::{LEAF_TAG, RELAYED_TAG, ip_addr};
 use weave_types::name::PeerName;
 
-use super::allowed::{self, Checker, LookupCache};
+use super::allowed::{self, AddressChecker, LookupCache};
 use super::coalesce::{Coalescer, write_single};
-use super::frame_sender::{Delivery, FrameSender, is_for_group};
-use super::macs::{Mac, Macs, Spoofed};
+use super::frame_sender::{DeliveryKind, FrameSender, is_for_group};
+use super::macs::{Mac, SleeveMacTable, SpoofedMac};
 use super::outgoing::macs;
-use super::packet::{self, FrameRecord, Kind, NAME_LEN, SEALED_OVERHEAD};
-use super::reassembly::{Content, Fragment, Reassembler};
+use super::packet::{self, FrameRecord, NAME_LEN, SEALED_OVERHEAD, SleeveFrameKind};
+use super::reassembly::{FragmentContent, FragmentHeader, Reassembler};
 use super::seal::OpenError;
-use super::segment::Frames;
+use super::segment::TapFrames;
 use super::send_queue::PeerPair;
-use super::snapshot::{Connection, Origin, Snapshot, SnapshotReader};
-use super::socket::Socket;
-use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, Route, SpecialFrame, ecn};
+use super::snapshot::{ReportOrigin, SleeveSnapshot, SnapshotReader, WorkerConnection};
+use super::socket::FamilySocket;
+use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SleeveRoute, SpecialFrame, ecn};
 
 /// Maximum number of messages received by one system call.
 const MAX_MESSAGES: usize = 16;
-/// Length of the buffer for one message, in bytes: several coalesced packets, or one packet of maximum
-/// length.
+/// Length of the buffer for one message, in bytes: several coalesced packets, or one packet of
+/// maximum length.
 const MESSAGE_BUFFER_LEN: usize = 64 << 10;
 /// Length of the buffer for one batch, in bytes.
 pub(crate) const RECEIVE_BUFFER_LEN: usize = MAX_MESSAGES * MESSAGE_BUFFER_LEN;
 
 /// State of the thread.
-pub(crate) struct Incoming {
+pub(crate) struct IncomingHalf {
     sender: FrameSender,
     reader: SnapshotReader,
-    macs: Arc<Macs>,
+    macs: Arc<SleeveMacTable>,
     coalescer: Coalescer,
     batch: BatchCache,
     reassembler: Reassembler,
     /// Packets that have been reassembled from fragments in this batch.
-    reassembled: Vec<(Arrival, Range<usize>)>,
+    reassembled: Vec<(ArrivalPath, Range<usize>)>,
     reassembled_bytes: Vec<u8>,
 }
 
 /// Transport on which a packet arrived.
 #[derive(Clone, Copy)]
-enum Arrival {
+enum ArrivalPath {
     /// In UDP from this address, with this ECN field.
     Udp(SocketAddr, u8),
     /// On the TCP stream of this peer.
@@ -60,12 +62,12 @@ enum Arrival {
     Fragments { src: PeerName, relay: PeerName },
 }
 
-impl Arrival {
-    fn route(self) -> Route {
+impl ArrivalPath {
+    fn route(self) -> SleeveRoute {
         match self {
-            Self::Udp(from, _) => Route::Udp(from),
-            Self::Stream(_) => Route::Tcp,
-            Self::Fragments { relay, .. } => Route::Relay(relay),
+            Self::Udp(from, _) => SleeveRoute::Udp(from),
+            Self::Stream(_) => SleeveRoute::Tcp,
+            Self::Fragments { relay, .. } => SleeveRoute::Relay(relay),
         }
     }
 }
@@ -73,26 +75,30 @@ impl Arrival {
 /// Results of lookups, reused within one batch.
 #[derive(Default)]
 struct BatchCache {
-    connection: Option<Arc<Connection>>,
+    connection: Option<Arc<WorkerConnection>>,
     /// Known source peer, with its VLAN tag on the TAP.
     known: Option<(PeerName, Option<u16>)>,
-    learnt: Option<(Mac, PeerName, Authority)>,
+    learnt: Option<(Mac, PeerName, MacAuthority)>,
     /// Destination MAC address known to be on this host.
     local: Option<Mac>,
     allowed: LookupCache,
 }
 
-/// Returns whether the broadcast tree of `src` reaches this host over `connection`. Broadcasts that arrive on other
-/// connections are not relayed.
-fn on_tree(snapshot: &Snapshot, connection: &Connection, src: PeerName) -> bool {
+/// Returns whether the broadcast tree of `src` reaches this host over `connection`. Broadcasts that
+/// arrive on other connections are not relayed.
+fn on_tree(snapshot: &SleeveSnapshot, connection: &WorkerConnection, src: PeerName) -> bool {
     let tree = snapshot.tables.floods.get(&src);
     tree.is_some_and(|tree| tree.from == Some(connection.remote))
 }
 
-impl Incoming {
+impl IncomingHalf {
     /// Creates the state before the thread starts.
     #[must_use]
-    pub(crate) fn new(sender: FrameSender, reader: SnapshotReader, macs: Arc<Macs>) -> Self {
+    pub(crate) fn new(
+        sender: FrameSender,
+        reader: SnapshotReader,
+        macs: Arc<SleeveMacTable>,
+    ) -> Self {
         let (coalescer, batch, reassembler, reassembled, reassembled_bytes) = Default::default();
         Self {
             sender,
@@ -106,8 +112,9 @@ impl Incoming {
         }
     }
 
-    /// Receives and processes one batch. Receive errors refer to packets sent earlier and are ignored.
-    pub(crate) fn process_batch(&mut self, socket: &Socket, buffer: &mut [u8]) {
+    /// Receives and processes one batch. Receive errors refer to packets sent earlier and are
+    /// ignored.
+    pub(crate) fn process_batch(&mut self, socket: &FamilySocket, buffer: &mut [u8]) {
         let mut meta = [RecvMeta::default(); MAX_MESSAGES];
         let mut chunks = buffer.chunks_exact_mut(MESSAGE_BUFFER_LEN);
         let mut buffers: [IoSliceMut<'_>; MAX_MESSAGES] =
@@ -132,7 +139,7 @@ impl Incoming {
                 {
                     continue;
                 }
-                let arrival = Arrival::Udp(meta.addr, meta.ecn.map_or(0, |mark| mark as u8));
+                let arrival = ArrivalPath::Udp(meta.addr, meta.ecn.map_or(0, |mark| mark as u8));
                 self.on_packet(&snapshot, arrival, buffer, range);
             }
         }
@@ -140,7 +147,8 @@ impl Incoming {
         self.finish_batch(&snapshot, buffer);
     }
 
-    /// Processes the packets at these positions of a buffer, which have come over the TCP stream of a peer.
+    /// Processes the packets at these positions of a buffer, which have come over the TCP stream of
+    /// a peer.
     pub(crate) fn process_stream(
         &mut self,
         peer: PeerName,
@@ -150,12 +158,12 @@ impl Incoming {
         let snapshot = self.reader.latest();
         self.batch = BatchCache::default();
         for range in packets {
-            self.on_packet(&snapshot, Arrival::Stream(peer), buffer, range.clone());
+            self.on_packet(&snapshot, ArrivalPath::Stream(peer), buffer, range.clone());
         }
         self.finish_batch(&snapshot, buffer);
     }
 
-    fn finish_batch(&mut self, snapshot: &Snapshot, buffer: &[u8]) {
+    fn finish_batch(&mut self, snapshot: &SleeveSnapshot, buffer: &[u8]) {
         self.coalescer.flush(buffer, &mut self.sender);
 
         if !self.reassembled.is_empty() {
@@ -173,8 +181,8 @@ impl Incoming {
 
     fn on_packet(
         &mut self,
-        snapshot: &Snapshot,
-        arrival: Arrival,
+        snapshot: &SleeveSnapshot,
+        arrival: ArrivalPath,
         buffer: &mut [u8],
         range: Range<usize>,
     ) {
@@ -202,9 +210,11 @@ impl Incoming {
         };
 
         let (from, mark) = match arrival {
-            Arrival::Udp(from, mark) => (Some(from), mark),
-            Arrival::Stream(peer) if peer == connection.remote => (None, 0),
-            Arrival::Fragments { src, .. } if src == connection.remote && connection.sealed() => {
+            ArrivalPath::Udp(from, mark) => (Some(from), mark),
+            ArrivalPath::Stream(peer) if peer == connection.remote => (None, 0),
+            ArrivalPath::Fragments { src, .. }
+                if src == connection.remote && connection.sealed() =>
+            {
                 (None, 0)
             }
             _ => return counters.drop_unknown_sender.count(),
@@ -261,9 +271,9 @@ impl Incoming {
 
     fn on_record(
         &mut self,
-        snapshot: &Snapshot,
-        connection: &Arc<Connection>,
-        arrival: Arrival,
+        snapshot: &SleeveSnapshot,
+        connection: &Arc<WorkerConnection>,
+        arrival: ArrivalPath,
         trusted: bool,
         record: FrameRecord<'_>,
         buffer: &[u8],
@@ -272,9 +282,9 @@ impl Incoming {
         let counters = &context.counters;
         let FrameRecord { src, dst, frame } = record;
         let special = match packet::kind(frame) {
-            Kind::Data => None,
-            Kind::Special(special) => Some(special),
-            Kind::Damaged => return counters.drop_special.count(),
+            SleeveFrameKind::Data => None,
+            SleeveFrameKind::Special(special) => Some(special),
+            SleeveFrameKind::Damaged => return counters.drop_special.count(),
         };
 
         let is_between_ends = src == connection.remote && dst == context.own_name;
@@ -292,13 +302,13 @@ impl Incoming {
             return counters.drop_own_source.count();
         }
 
-        if let Some((fragment, data)) = Fragment::parse(frame) {
+        if let Some((fragment, data)) = FragmentHeader::parse(frame) {
             // The peer's own frames count once they are reassembled.
-            if fragment.content == Content::Frames && !is_between_ends {
+            if fragment.content == FragmentContent::Frames && !is_between_ends {
                 connection.peer.frames.count_received(1);
             }
             return match arrival {
-                Arrival::Fragments { .. } => counters.drop_malformed.count(),
+                ArrivalPath::Fragments { .. } => counters.drop_malformed.count(),
                 _ => self.on_fragment(snapshot, connection, PeerPair { src, dst }, fragment, data),
             };
         }
@@ -317,7 +327,8 @@ impl Incoming {
                 if !snapshot.tables.known.contains(&src) {
                     return counters.drop_unknown_peer.count();
                 }
-                // The leaf flag tells the fast path to deliver a broadcast here, but not to relay it.
+                // The leaf flag tells the fast path to deliver a broadcast here, but not to relay
+                // it.
                 let leaf = if on_tree(snapshot, connection, src) {
                     0
                 } else if context.source == FrameSource::Ovs {
@@ -346,18 +357,21 @@ impl Incoming {
         }
     }
 
-    /// Adds a fragment to its packet, or relays it. Fragments stay on sleeve, as only its threads can reassemble them.
+    /// Adds a fragment to its packet, or relays it. Fragments stay on sleeve, as only its threads
+    /// can reassemble them.
     fn on_fragment(
         &mut self,
-        snapshot: &Snapshot,
-        connection: &Connection,
+        snapshot: &SleeveSnapshot,
+        connection: &WorkerConnection,
         peers: PeerPair,
-        fragment: Fragment,
+        fragment: FragmentHeader,
         data: &[u8],
     ) {
         let counters = &self.sender.context.counters;
         // Probes are exempt, because they may arrive before the topology lists their sender.
-        if fragment.content == Content::Frames && !snapshot.tables.known.contains(&peers.src) {
+        if fragment.content == FragmentContent::Frames
+            && !snapshot.tables.known.contains(&peers.src)
+        {
             return counters.drop_unknown_peer.count();
         }
 
@@ -365,7 +379,7 @@ impl Incoming {
             if let Some(packet) = self.reassembler.add(peers.src, fragment, data) {
                 let start = self.reassembled_bytes.len();
                 self.reassembled_bytes.extend(packet);
-                let arrival = Arrival::Fragments {
+                let arrival = ArrivalPath::Fragments {
                     src: peers.src,
                     relay: connection.remote,
                 };
@@ -378,7 +392,7 @@ impl Incoming {
         let Some(hop_limit) = fragment.hop_limit.checked_sub(1) else {
             return counters.drop_hop_limit.count();
         };
-        let fragment = Fragment {
+        let fragment = FragmentHeader {
             hop_limit,
             ..fragment
         };
@@ -388,7 +402,7 @@ impl Incoming {
             Some(next) if next.remote == connection.remote => counters.drop_returning.count(),
             Some(next) => {
                 // Don't count probes, because hosts also probe relays that they never use.
-                if fragment.content == Content::Frames {
+                if fragment.content == FragmentContent::Frames {
                     counters.relayed.count();
                 }
                 self.sender.relay_fragment(next, peers, fragment, data);
@@ -398,8 +412,8 @@ impl Incoming {
 
     fn on_special_frame(
         &self,
-        connection: &Connection,
-        route: Route,
+        connection: &WorkerConnection,
+        route: SleeveRoute,
         trusted: bool,
         special: SpecialFrame,
     ) {
@@ -408,20 +422,20 @@ impl Incoming {
             (SpecialFrame::Probe(probe), _) if connection.has_probes() => {
                 PathEvent::Probe(probe, route)
             }
-            (SpecialFrame::Heartbeat { conn_uid }, Route::Udp(from)) => {
+            (SpecialFrame::Heartbeat { conn_uid }, SleeveRoute::Udp(from)) => {
                 PathEvent::Heartbeat { conn_uid, from }
             }
             // Only probes and heartbeats contain a secret, and may come from a new address.
             _ if !trusted => return context.counters.drop_wrong_source.count(),
-            (SpecialFrame::FragmentationTest, Route::Udp(_)) => PathEvent::FragmentationTest,
-            (SpecialFrame::MtuTest { mtu }, Route::Udp(_)) => PathEvent::MtuTest { mtu },
+            (SpecialFrame::FragmentationTest, SleeveRoute::Udp(_)) => PathEvent::FragmentationTest,
+            (SpecialFrame::MtuTest { mtu }, SleeveRoute::Udp(_)) => PathEvent::MtuTest { mtu },
             _ => return context.counters.drop_special.count(),
         };
 
         let origin = if trusted {
-            Origin::Neighbour
+            ReportOrigin::Neighbour
         } else {
-            Origin::Unauthenticated
+            ReportOrigin::Unauthenticated
         };
         if !connection.may_report(context.now(), origin) {
             return context.counters.drop_special_rate.count();
@@ -433,15 +447,15 @@ impl Incoming {
 
     fn relay(
         &mut self,
-        snapshot: &Snapshot,
-        connection: &Connection,
+        snapshot: &SleeveSnapshot,
+        connection: &WorkerConnection,
         peers: PeerPair,
         frame: &[u8],
     ) {
         if snapshot.tables.on_demand.contains(&peers.dst) {
             return self
                 .sender
-                .hold(&mut self.reader, peers, &Frames::single(frame));
+                .hold(&mut self.reader, peers, &TapFrames::single(frame));
         }
 
         let counters = &self.sender.context.counters;
@@ -473,17 +487,17 @@ impl Incoming {
             snapshot,
             *next_hop,
             peers,
-            &Frames::single(frame),
-            Delivery::Unicast,
+            &TapFrames::single(frame),
+            DeliveryKind::Unicast,
         );
     }
 
-    /// Delivers a frame to this host. With [`FrameSource::Bridge`], also relays frames whose destination is not known
-    /// to be here (wire.md 6.9).
+    /// Delivers a frame to this host. With [`FrameSource::Bridge`], also relays frames whose
+    /// destination is not known to be here (wire.md 6.9).
     fn deliver(
         &mut self,
-        snapshot: &Snapshot,
-        connection: &Connection,
+        snapshot: &SleeveSnapshot,
+        connection: &WorkerConnection,
         src: PeerName,
         tag: Option<u16>,
         frame: &[u8],
@@ -497,7 +511,8 @@ impl Incoming {
             return context.counters.drop_bad_source_mac.count();
         }
 
-        // If the frame gets a VLAN tag, the fast path learns the source address instead. BPF also checks the frame.
+        // If the frame gets a VLAN tag, the fast path learns the source address instead. BPF also
+        // checks the frame.
         let is_left_to_bpf = tag.is_some() && context.source == FrameSource::Bpf;
         let allowed = if is_left_to_bpf {
             None
@@ -505,16 +520,17 @@ impl Incoming {
             snapshot.allowed.as_deref()
         };
         let checked = allowed.map(|allowed| (allowed, allowed::parse(frame)));
-        let authority = checked
-            .as_ref()
-            .map_or(Some(Authority::Unchecked), |(allowed, packet)| {
-                let checker = Checker {
-                    allowed,
-                    context,
-                    cache: &self.batch.allowed,
-                };
-                checker.admit(packet, src, src != connection.remote)
-            });
+        let authority =
+            checked
+                .as_ref()
+                .map_or(Some(MacAuthority::Unchecked), |(allowed, packet)| {
+                    let checker = AddressChecker {
+                        allowed,
+                        context,
+                        cache: &self.batch.allowed,
+                    };
+                    checker.admit(packet, src, src != connection.remote)
+                });
 
         // A flood that is not for this host may be for those behind it, which check it themselves.
         if let Some(authority) = authority {
@@ -541,11 +557,13 @@ impl Incoming {
             src,
             dst: connection.remote,
         };
-        self.sender.flood(snapshot, peers, &Frames::single(frame));
+        self.sender
+            .flood(snapshot, peers, &TapFrames::single(frame));
     }
 
-    /// Learns that a MAC address is at the peer `src`. Returns `false`, and counts a drop, if it belongs to this host.
-    fn learn(&mut self, mac: Mac, src: PeerName, authority: Authority) -> bool {
+    /// Learns that a MAC address is at the peer `src`. Returns `false`, and counts a drop, if it
+    /// belongs to this host.
+    fn learn(&mut self, mac: Mac, src: PeerName, authority: MacAuthority) -> bool {
         if self.batch.learnt == Some((mac, src, authority)) {
             return true;
         }
@@ -554,7 +572,7 @@ impl Incoming {
         match self.macs.learn_remote(mac, src, authority, context.now()) {
             Ok(Some(_)) => context.counters.moved.count(),
             Ok(None) => {}
-            Err(Spoofed) => {
+            Err(SpoofedMac) => {
                 context.counters.drop_spoofed_mac.count();
                 return false;
             }
@@ -572,9 +590,15 @@ impl Incoming {
         is_local
     }
 
-    /// Returns the MAC address of the container that has a packet's destination address, if the packet is for a MAC address that
-    /// is not on this host. The sender's neighbour cache may be stale or poisoned.
-    fn local_holder(&mut self, snapshot: &Snapshot, packet: &Packet, dst_mac: Mac) -> Option<Mac> {
+    /// Returns the MAC address of the container that has a packet's destination address, if the
+    /// packet is for a MAC address that is not on this host. The sender's neighbour cache may be
+    /// stale or poisoned.
+    fn local_holder(
+        &mut self,
+        snapshot: &SleeveSnapshot,
+        packet: &Packet,
+        dst_mac: Mac,
+    ) -> Option<Mac> {
         let ip = packet.addressee()?;
         if self.is_local(dst_mac) {
             return None;
@@ -586,7 +610,7 @@ impl Incoming {
     /// Writes a frame of the peer `src` to the TAP. `holder` replaces its destination MAC address.
     fn inject(
         &mut self,
-        snapshot: &Snapshot,
+        snapshot: &SleeveSnapshot,
         src: PeerName,
         tag: Option<u16>,
         holder: Option<Mac>,

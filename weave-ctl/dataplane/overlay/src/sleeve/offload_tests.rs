@@ -1,13 +1,14 @@
-//! Tests of segmentation and coalescing, against a simple reference implementation and against each other.
+//! Tests of segmentation and coalescing, against a simple reference implementation and against each
+//! other.
 #![allow(clippy::unwrap_used)]
 
 use std::io::IoSlice;
 
 use proptest::prelude::*;
 
-use super::coalesce::{Coalescer, Sink};
+use super::coalesce::{Coalescer, FrameSink};
 use super::segment::{
-    Frames, GSO_NONE, GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4, NEEDS_CSUM, VNET_HEADER_LEN, VnetHeader,
+    GSO_NONE, GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4, NEEDS_CSUM, TapFrames, VNET_HEADER_LEN, VnetHeader,
 };
 
 /// Reference implementation of RFC 1071.
@@ -21,7 +22,7 @@ fn checksum(parts: &[&[u8]]) -> u16 {
 }
 
 #[derive(Debug, Clone)]
-struct Sample {
+struct GsoSample {
     v6: bool,
     tcp: bool,
     vlan: bool,
@@ -33,7 +34,7 @@ struct Sample {
     df: bool,
 }
 
-impl Sample {
+impl GsoSample {
     fn l3(&self) -> usize {
         if self.vlan { 18 } else { 14 }
     }
@@ -146,7 +147,7 @@ fn assert_valid(frame: &[u8], l3: usize) {
 }
 
 fn split(header: VnetHeader, frame: &mut [u8]) -> Vec<Vec<u8>> {
-    let frames = Frames::new(header, frame).unwrap();
+    let frames = TapFrames::new(header, frame).unwrap();
     (0..frames.count())
         .map(|index| {
             let mut out = vec![0xee; frames.len(index)];
@@ -157,9 +158,9 @@ fn split(header: VnetHeader, frame: &mut [u8]) -> Vec<Vec<u8>> {
 }
 
 #[derive(Default)]
-struct Writes(Vec<(VnetHeader, Vec<u8>)>);
+struct RecordedWrites(Vec<(VnetHeader, Vec<u8>)>);
 
-impl Sink for Writes {
+impl FrameSink for RecordedWrites {
     fn write(&mut self, parts: &[IoSlice<'_>], _segments: usize) {
         let mut all: Vec<u8> = parts.iter().flat_map(|part| part.to_vec()).collect();
         let (header, frame) = VnetHeader::split(&mut all).unwrap();
@@ -181,7 +182,7 @@ fn coalesce(frames: &[Vec<u8>], tag: Option<u16>) -> Vec<(VnetHeader, Vec<u8>)> 
         .collect();
 
     let mut coalescer = Coalescer::default();
-    let mut writes = Writes::default();
+    let mut writes = RecordedWrites::default();
     for range in ranges {
         coalescer.push(&buffer, range, tag, &mut writes);
     }
@@ -189,7 +190,7 @@ fn coalesce(frames: &[Vec<u8>], tag: Option<u16>) -> Vec<(VnetHeader, Vec<u8>)> 
     writes.0
 }
 
-fn sample() -> impl Strategy<Value = Sample> {
+fn sample() -> impl Strategy<Value = GsoSample> {
     let flags = prop_oneof![3 => Just(0x10), 2 => Just(0x18), 1 => any::<u8>()];
     let payload = prop::collection::vec(any::<u8>(), 1..20000);
     let bools = (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>());
@@ -202,7 +203,7 @@ fn sample() -> impl Strategy<Value = Sample> {
         any::<u32>(),
     )
         .prop_map(
-            |((v6, tcp, vlan, df), options, payload, size, flags, seq)| Sample {
+            |((v6, tcp, vlan, df), options, payload, size, flags, seq)| GsoSample {
                 v6,
                 tcp,
                 vlan,
@@ -256,7 +257,7 @@ proptest! {
         push in any::<bool>(),
     ) {
         let flags = if push { 0x18 } else { 0x10 };
-        let sample = Sample { tcp: true, vlan: false, flags, ..sample };
+        let sample = GsoSample { tcp: true, vlan: false, flags, ..sample };
         let (header, frame) = sample.frame();
         let segments = split(header, &mut frame.clone());
         let written = coalesce(&segments, tag);
@@ -288,7 +289,7 @@ proptest! {
             .iter()
             .enumerate()
             .map(|(number, sample)| {
-                let (header, mut frame) = Sample { vlan: false, ..sample.clone() }.frame();
+                let (header, mut frame) = GsoSample { vlan: false, ..sample.clone() }.frame();
                 frame[11] = number as u8;
                 split(header, &mut frame)
             })
@@ -329,7 +330,7 @@ proptest! {
         changes in prop::collection::vec((0..120usize, any::<u8>()), 0..4),
     ) {
         if let Some((header, frame)) = VnetHeader::split(&mut bytes)
-            && let Ok(frames) = Frames::new(header, frame)
+            && let Ok(frames) = TapFrames::new(header, frame)
         {
             for index in 0..frames.count().min(10) {
                 frames.write(index, &mut vec![0; frames.len(index)]);
@@ -346,7 +347,7 @@ proptest! {
         let frame = data[VNET_HEADER_LEN..].to_vec();
         let _ = coalesce(&[frame.clone(), frame], Some(1));
         let (header, frame) = VnetHeader::split(&mut data).unwrap();
-        if let Ok(frames) = Frames::new(header, frame) {
+        if let Ok(frames) = TapFrames::new(header, frame) {
             for index in 0..frames.count().min(10) {
                 frames.write(index, &mut vec![0; frames.len(index)]);
             }
@@ -354,8 +355,8 @@ proptest! {
     }
 }
 
-/// Clears the ID and the checksum of an IPv4 packet with DF. The ID is arbitrary, and the checksum depends on
-/// the ID.
+/// Clears the ID and the checksum of an IPv4 packet with DF. The ID is arbitrary, and the checksum
+/// depends on the ID.
 fn without_id(frame: &[u8]) -> Vec<u8> {
     let mut frame = frame.to_vec();
     if frame[12..14] == [8, 0] && frame[20] & 0x40 != 0 {
@@ -368,7 +369,7 @@ fn without_id(frame: &[u8]) -> Vec<u8> {
 #[test]
 fn a_partial_checksum_is_completed() {
     for tcp in [false, true] {
-        let sample = Sample {
+        let sample = GsoSample {
             v6: false,
             tcp,
             vlan: true,

@@ -1,24 +1,25 @@
-//! Outgoing half of a worker: reads containers' frames from one queue of the TAP, and sends them to other peers over
-//! UDP.
+//! Outgoing half of a worker: reads containers' frames from one queue of the TAP, and sends them to
+//! other peers over UDP.
 //!
-//! The destination peer of a frame comes from the prefix that the fast path has added, or else from the MAC address table. With host keys, the destination IP address overrides that choice.
+//! The destination peer of a frame comes from the prefix that the fast path has added, or else from
+//! the MAC address table. With host keys, the destination IP address overrides that choice.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use weave_common::SleevePrefix;
-use weave_common::allowed::Route;
+use weave_common::allowed::FrameRoute;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::allowed::{self, Checker, LookupCache};
-use super::fairness::Round;
+use super::allowed::{self, AddressChecker, LookupCache};
+use super::fairness::FairnessRound;
 use super::frame_sender::FrameSender;
-use super::macs::{Location, Macs};
-use super::segment::{Frames, VnetHeader};
+use super::macs::{MacLocation, SleeveMacTable};
+use super::segment::{TapFrames, VnetHeader};
 use super::send_queue::PeerPair;
-use super::snapshot::{Snapshot, SnapshotReader};
+use super::snapshot::{SleeveSnapshot, SnapshotReader};
 use super::tap::Tap;
 use super::{FrameSource, SPANNING_TREE};
 
@@ -36,24 +37,24 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const PREFIX_LEN: usize = size_of::<SleevePrefix>();
 
 /// State of the thread.
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingHalf {
     tap: Arc<Tap>,
     sender: FrameSender,
     reader: SnapshotReader,
-    macs: Arc<Macs>,
+    macs: Arc<SleeveMacTable>,
     swept: Now,
     /// `None` while the queue has no backlog.
-    round: Option<Round>,
+    round: Option<FairnessRound>,
 }
 
-impl Outgoing {
+impl OutgoingHalf {
     /// Creates the state before the thread starts.
     #[must_use]
     pub(crate) fn new(
         tap: Arc<Tap>,
         sender: FrameSender,
         reader: SnapshotReader,
-        macs: Arc<Macs>,
+        macs: Arc<SleeveMacTable>,
     ) -> Self {
         Self {
             tap,
@@ -111,7 +112,7 @@ impl Outgoing {
         result
     }
 
-    fn on_tap_frame(&mut self, snapshot: &Snapshot, data: &mut [u8]) {
+    fn on_tap_frame(&mut self, snapshot: &SleeveSnapshot, data: &mut [u8]) {
         let context = &self.sender.context;
         context.counters.captured.count();
         let Some((mut header, data)) = VnetHeader::split(data) else {
@@ -131,7 +132,7 @@ impl Outgoing {
             }
         };
 
-        let Some(frames) = frame.and_then(|frame| Frames::new(header, frame).ok()) else {
+        let Some(frames) = frame.and_then(|frame| TapFrames::new(header, frame).ok()) else {
             return context.counters.drop_malformed_capture.count();
         };
 
@@ -153,7 +154,12 @@ impl Outgoing {
     }
 
     /// Sends frames to the destination peer in the prefix, which the BPF programs have chosen.
-    fn send_by_prefix(&mut self, snapshot: &Snapshot, prefix: SleevePrefix, frames: &Frames<'_>) {
+    fn send_by_prefix(
+        &mut self,
+        snapshot: &SleeveSnapshot,
+        prefix: SleevePrefix,
+        frames: &TapFrames<'_>,
+    ) {
         let own_name = self.sender.context.own_name;
         let peer = |id| snapshot.tables.by_id.get(&id).copied();
         let Some((src, dst)) = peer(prefix.src).zip(peer(prefix.dst)) else {
@@ -165,10 +171,11 @@ impl Outgoing {
             && snapshot.allowed.is_some()
             && src == own_name
         {
-            // Open vSwitch lets any peer take a MAC address, so prefer the location in sleeve's own table to the destination that it has chosen.
+            // Open vSwitch lets any peer take a MAC address, so prefer the location in sleeve's own
+            // table to the destination that it has chosen.
             let learnt = macs(frames.head()).and_then(|(dst_mac, _)| self.macs.lookup(dst_mac));
             let by_mac = match learnt {
-                Some(Location::Peer(peer)) => Some(peer),
+                Some(MacLocation::Peer(peer)) => Some(peer),
                 _ => (dst != own_name).then_some(dst),
             };
             self.send_checked(snapshot, by_mac, frames);
@@ -181,31 +188,42 @@ impl Outgoing {
         }
     }
 
-    /// Sends frames of this host to the peer `by_mac`, or else to all. With host keys, their destination address decides.
-    fn send_checked(&mut self, snapshot: &Snapshot, by_mac: Option<PeerName>, frames: &Frames<'_>) {
+    /// Sends frames of this host to the peer `by_mac`, or else to all. With host keys, their
+    /// destination address decides.
+    fn send_checked(
+        &mut self,
+        snapshot: &SleeveSnapshot,
+        by_mac: Option<PeerName>,
+        frames: &TapFrames<'_>,
+    ) {
         let context = &self.sender.context;
         let src = context.own_name;
-        let route = snapshot.allowed.as_deref().map_or(Route::ByMac, |allowed| {
-            let checker = Checker {
-                allowed,
-                context,
-                cache: &LookupCache::default(),
-            };
-            checker.route(&allowed::parse(frames.head()), by_mac)
-        });
+        let route = snapshot
+            .allowed
+            .as_deref()
+            .map_or(FrameRoute::ByMac, |allowed| {
+                let checker = AddressChecker {
+                    allowed,
+                    context,
+                    cache: &LookupCache::default(),
+                };
+                checker.route(&allowed::parse(frames.head()), by_mac)
+            });
 
         match (route, by_mac) {
-            (Route::Refused, _) => {}
-            (Route::To(dst), _) if dst == src => context.counters.drop_local_destination.count(),
-            (Route::To(dst), _) | (Route::ByMac, Some(dst)) => {
+            (FrameRoute::Refused, _) => {}
+            (FrameRoute::To(dst), _) if dst == src => {
+                context.counters.drop_local_destination.count()
+            }
+            (FrameRoute::To(dst), _) | (FrameRoute::ByMac, Some(dst)) => {
                 self.unicast(snapshot, PeerPair { src, dst }, frames)
             }
-            (Route::ByMac, None) => self.flood(snapshot, frames),
+            (FrameRoute::ByMac, None) => self.flood(snapshot, frames),
         }
     }
 
     /// Sends the copies of a flood that begins on this host.
-    fn flood(&mut self, snapshot: &Snapshot, frames: &Frames<'_>) {
+    fn flood(&mut self, snapshot: &SleeveSnapshot, frames: &TapFrames<'_>) {
         let context = &self.sender.context;
         let src = context.own_name;
         let Some((recipients, delivery)) = allowed::direct_copies(snapshot, context, frames.head())
@@ -227,7 +245,7 @@ impl Outgoing {
         }
     }
 
-    fn unicast(&mut self, snapshot: &Snapshot, peers: PeerPair, frames: &Frames<'_>) {
+    fn unicast(&mut self, snapshot: &SleeveSnapshot, peers: PeerPair, frames: &TapFrames<'_>) {
         if snapshot.tables.on_demand.contains(&peers.dst) {
             self.sender.hold(&mut self.reader, peers, frames);
         } else {
@@ -235,9 +253,9 @@ impl Outgoing {
         }
     }
 
-    /// Sends frames to the peer that has the destination address in the MAC table (wire.md 6.9, "Captured
-    /// locally").
-    fn send_by_mac(&mut self, snapshot: &Snapshot, frames: &Frames<'_>) {
+    /// Sends frames to the peer that has the destination address in the MAC table (wire.md 6.9,
+    /// "Captured locally").
+    fn send_by_mac(&mut self, snapshot: &SleeveSnapshot, frames: &TapFrames<'_>) {
         let counters = &self.sender.context.counters;
         let Some((dst_mac, src_mac)) = macs(frames.head()) else {
             return counters.drop_malformed_capture.count();
@@ -256,8 +274,8 @@ impl Outgoing {
         }
 
         match self.macs.lookup(dst_mac) {
-            Some(Location::Local) => counters.drop_local_destination.count(),
-            Some(Location::Peer(dst)) => self.send_checked(snapshot, Some(dst), frames),
+            Some(MacLocation::Local) => counters.drop_local_destination.count(),
+            Some(MacLocation::Peer(dst)) => self.send_checked(snapshot, Some(dst), frames),
             None => self.send_checked(snapshot, None, frames),
         }
     }
@@ -270,7 +288,8 @@ pub(crate) fn macs(frame: &[u8]) -> Option<([u8; 6], [u8; 6])> {
     Some((*dst, *rest.first_chunk()?))
 }
 
-/// Replaces the two VLAN tags in which Open vSwitch names the peers by a prefix, which has the same length.
+/// Replaces the two VLAN tags in which Open vSwitch names the peers by a prefix, which has the same
+/// length.
 fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
     let head = data.first_chunk_mut::<{ 12 + PREFIX_LEN }>()?;
     let [.., 0x81, 0, dst_high, dst_low, 0x81, 0, src_high, src_low] = *head else {
@@ -284,8 +303,9 @@ fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
     SleevePrefix::read(head)
 }
 
-/// Returns the frame behind the prefix. The kernel inserts a VLAN tag at offset 12 of the data, without knowing about
-/// the 8-byte prefix. The tag therefore lies at offset 4 of the frame, and is moved to offset 12.
+/// Returns the frame behind the prefix. The kernel inserts a VLAN tag at offset 12 of the data,
+/// without knowing about the 8-byte prefix. The tag therefore lies at offset 4 of the frame, and is
+/// moved to offset 12.
 fn without_prefix(data: &mut [u8]) -> Option<&mut [u8]> {
     let flags = SleevePrefix::read(data)?.flags;
     let frame = data.get_mut(PREFIX_LEN..)?;
@@ -309,8 +329,8 @@ mod tests {
             let mut data = [&SleevePrefix::MAGIC[..], &head, &frame].concat();
             let mut expected = frame.clone();
             if tagged {
-                // The kernel puts the tag behind 12 bytes of what it treats as the frame: the prefix and 4
-                // more bytes.
+                // The kernel puts the tag behind 12 bytes of what it treats as the frame: the
+                // prefix and 4 more bytes.
                 data.splice(12..12, [0x81, 0, 0, 7]);
                 expected.splice(12..12, [0x81, 0, 0, 7]);
             }

@@ -1,5 +1,5 @@
-//! Format of sleeve's UDP packets: peer names, frame records and special frames (wire.md 6.2 to 6.4).
-//! Decoding copies nothing.
+//! Format of sleeve's UDP packets: peer names, frame records and special frames (wire.md 6.2 to
+//! 6.4). Decoding copies nothing.
 
 pub use weave_paths::sleeve::headers::*;
 use weave_types::name::PeerName;
@@ -64,8 +64,8 @@ pub(crate) struct FrameRecord<'a> {
     pub(crate) frame: &'a [u8],
 }
 
-/// Splits a packet into the sending peer's name and the rest: records, or packet number, tag and encrypted
-/// records.
+/// Splits a packet into the sending peer's name and the rest: records, or packet number, tag and
+/// encrypted records.
 pub(crate) fn split(packet: &[u8]) -> Result<(PeerName, &[u8]), DecodeError> {
     let (name, rest) = packet
         .split_first_chunk::<NAME_LEN>()
@@ -73,23 +73,23 @@ pub(crate) fn split(packet: &[u8]) -> Result<(PeerName, &[u8]), DecodeError> {
     Ok((PeerName::from_bytes(name).ok_or(DecodeError::NoName)?, rest))
 }
 
-/// Iterates over the records of an unencrypted packet, given without its first [`NAME_LEN`] bytes. Ends after the
-/// first error.
+/// Iterates over the records of an unencrypted packet, given without its first [`NAME_LEN`] bytes.
+/// Ends after the first error.
 ///
-/// Records with a zero name, and records whose frame is shorter than an Ethernet header, are skipped (wire.md
-/// 6.4).
+/// Records with a zero name, and records whose frame is shorter than an Ethernet header, are
+/// skipped (wire.md 6.4).
 #[must_use]
-pub(crate) fn records(records: &[u8]) -> Records<'_> {
-    Records { rest: records }
+pub(crate) fn records(records: &[u8]) -> FrameRecords<'_> {
+    FrameRecords { rest: records }
 }
 
 /// Iterator returned by [`records`].
 #[derive(Debug, Clone)]
-pub(crate) struct Records<'a> {
+pub(crate) struct FrameRecords<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Iterator for Records<'a> {
+impl<'a> Iterator for FrameRecords<'a> {
     type Item = Result<FrameRecord<'a>, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -168,14 +168,15 @@ pub(crate) fn special_len(special: SpecialFrame) -> u16 {
     }
 }
 
-/// Returns whether a special frame is sent with DF set: all except the fragmentation test (wire.md 6.5 to
-/// 6.7).
+/// Returns whether a special frame is sent with DF set: all except the fragmentation test (wire.md
+/// 6.5 to 6.7).
 #[must_use]
 pub(crate) fn special_df(special: SpecialFrame) -> bool {
     special != SpecialFrame::FragmentationTest
 }
 
-/// Appends a record with a special frame. All bytes are zero, except the contents of a heartbeat or a probe.
+/// Appends a record with a special frame. All bytes are zero, except the contents of a heartbeat or
+/// a probe.
 pub(crate) fn append_special(
     packet: &mut Vec<u8>,
     src: PeerName,
@@ -200,43 +201,46 @@ pub(crate) fn append_special(
 
 /// Type of a received frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum SleeveFrameKind {
     /// Frame of a container.
     Data,
-    /// Special frame, valid only if sent by the neighbour itself to this host. A [`SpecialFrame::MtuProvocation`] has
-    /// the format of an MTU test, and is treated as one if it arrives.
+    /// Special frame, valid only if sent by the neighbour itself to this host. A
+    /// [`SpecialFrame::MtuProvocation`] has the format of an MTU test, and is treated as one if it
+    /// arrives.
     Special(SpecialFrame),
-    /// Fragmentation test with bytes other than zero, or another malformed special frame: to be dropped.
+    /// Fragmentation test with bytes other than zero, or another malformed special frame: to be
+    /// dropped.
     Damaged,
 }
 
-/// Returns the type of a frame. Special frames other than probes have zero MAC addresses and type zero (wire.md 6.4).
+/// Returns the type of a frame. Special frames other than probes have zero MAC addresses and type
+/// zero (wire.md 6.4).
 #[must_use]
-pub(crate) fn kind(frame: &[u8]) -> Kind {
+pub(crate) fn kind(frame: &[u8]) -> SleeveFrameKind {
     let Some((head, rest)) = frame.split_first_chunk::<ETH_LEN>() else {
-        return Kind::Damaged;
+        return SleeveFrameKind::Damaged;
     };
 
     if *head != [0; ETH_LEN] {
-        return probe::decode(frame).map_or(Kind::Data, |probe| {
-            Kind::Special(SpecialFrame::Probe(probe))
+        return probe::decode(frame).map_or(SleeveFrameKind::Data, |probe| {
+            SleeveFrameKind::Special(SpecialFrame::Probe(probe))
         });
     }
 
     if let Ok(conn_uid) = rest.try_into().map(u64::from_be_bytes) {
-        return Kind::Special(SpecialFrame::Heartbeat { conn_uid });
+        return SleeveFrameKind::Special(SpecialFrame::Heartbeat { conn_uid });
     }
 
     if frame.len() == FRAGMENTATION_TEST_LEN {
         return if rest.iter().all(|byte| *byte == 0) {
-            Kind::Special(SpecialFrame::FragmentationTest)
+            SleeveFrameKind::Special(SpecialFrame::FragmentationTest)
         } else {
-            Kind::Damaged
+            SleeveFrameKind::Damaged
         };
     }
 
-    u16::try_from(rest.len()).map_or(Kind::Damaged, |mtu| {
-        Kind::Special(SpecialFrame::MtuTest { mtu })
+    u16::try_from(rest.len()).map_or(SleeveFrameKind::Damaged, |mtu| {
+        SleeveFrameKind::Special(SpecialFrame::MtuTest { mtu })
     })
 }
 
@@ -277,14 +281,14 @@ mod tests {
         assert_eq!((sender, record.src, record.dst), (a, a, b));
         assert_eq!(
             kind(record.frame),
-            Kind::Special(SpecialFrame::Heartbeat { conn_uid: UID })
+            SleeveFrameKind::Special(SpecialFrame::Heartbeat { conn_uid: UID })
         );
     }
 
     #[test]
     fn overheads_match_the_specification() {
         assert_eq!((packet_overhead(false), packet_overhead(true)), (6, 30));
-        let overhead = |ipv6, sealed| Headers { ipv6, sealed }.mtu_overhead();
+        let overhead = |ipv6, sealed| SleeveHeaders { ipv6, sealed }.mtu_overhead();
         assert_eq!((overhead(false, false), overhead(false, true)), (62, 86));
         assert_eq!((overhead(true, false), overhead(true, true)), (82, 106));
         for sealed in [false, true] {
@@ -368,18 +372,18 @@ mod tests {
             SpecialFrame::MtuTest { mtu: 552 },
             SpecialFrame::MtuTest { mtu: 65487 },
         ] {
-            assert_eq!(sent(special), Kind::Special(special));
+            assert_eq!(sent(special), SleeveFrameKind::Special(special));
         }
         assert_eq!(
             sent(SpecialFrame::MtuProvocation),
-            Kind::Special(SpecialFrame::MtuTest { mtu: 59986 })
+            SleeveFrameKind::Special(SpecialFrame::MtuTest { mtu: 59986 })
         );
         let mut test = vec![0; FRAGMENTATION_TEST_LEN];
         test[60000] = 1;
-        assert_eq!(kind(&test), Kind::Damaged);
+        assert_eq!(kind(&test), SleeveFrameKind::Damaged);
         let mut data = vec![0; HEARTBEAT_LEN];
         data[13] = 1;
-        assert_eq!(kind(&data), Kind::Data);
+        assert_eq!(kind(&data), SleeveFrameKind::Data);
         assert!(
             special_df(SpecialFrame::MtuProvocation)
                 && !special_df(SpecialFrame::FragmentationTest)

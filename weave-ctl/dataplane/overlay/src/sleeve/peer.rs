@@ -1,4 +1,5 @@
-//! State of sleeve that belongs to a peer and not to one session, so that it outlasts a renewal of keys.
+//! State of sleeve that belongs to a peer and not to one session, so that it outlasts a renewal of
+//! keys.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -11,7 +12,7 @@ use super::stream::StreamQueue;
 use crate::traffic::tally::{Tallies, Tally};
 
 /// State of one peer. It exists as long as a session or a TCP stream does.
-pub struct Peer {
+pub struct SleevePeer {
     /// Packets that wait for the TCP stream.
     pub stream: StreamQueue,
     /// Packets of all kinds, for the report.
@@ -22,24 +23,24 @@ pub struct Peer {
 
 /// All peers, by name.
 #[derive(Default)]
-pub(crate) struct Peers {
-    by_name: Mutex<BTreeMap<PeerName, Weak<Peer>>>,
+pub(crate) struct SleevePeers {
+    by_name: Mutex<BTreeMap<PeerName, Weak<SleevePeer>>>,
     pub(crate) tallies: Arc<Tallies>,
 }
 
-impl Peers {
-    pub(crate) fn get(&self, name: PeerName) -> Option<Arc<Peer>> {
+impl SleevePeers {
+    pub(crate) fn get(&self, name: PeerName) -> Option<Arc<SleevePeer>> {
         let by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
         by_name.get(&name)?.upgrade()
     }
 
-    pub(crate) fn get_or_add(&self, name: PeerName) -> Arc<Peer> {
+    pub(crate) fn get_or_add(&self, name: PeerName) -> Arc<SleevePeer> {
         let mut by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(peer) = by_name.get(&name).and_then(Weak::upgrade) {
             return peer;
         }
 
-        let peer = Arc::new(Peer {
+        let peer = Arc::new(SleevePeer {
             stream: StreamQueue::default(),
             traffic: TrafficCounters::default(),
             frames: self.tallies.add(TrafficSource::Sleeve(name)),

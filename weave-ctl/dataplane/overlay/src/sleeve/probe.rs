@@ -4,11 +4,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use super::packet::{self, Df, Headers};
-use super::reassembly::Content;
+use super::packet::{self, Df, SleeveHeaders};
+use super::reassembly::FragmentContent;
 use super::send_queue::SendQueue;
 use super::shared::ThreadContext;
-use super::snapshot::Connection;
+use super::snapshot::WorkerConnection;
 use super::socket::path_mtu;
 use super::{PathEvent, Probe, SpecialFrame};
 
@@ -94,7 +94,7 @@ where
 /// Packet with one probe, ready to be sent.
 pub(crate) struct ProbePacket<'a> {
     context: &'a ThreadContext,
-    connection: &'a Connection,
+    connection: &'a WorkerConnection,
     bytes: Vec<u8>,
     is_padded: bool,
 }
@@ -102,15 +102,15 @@ pub(crate) struct ProbePacket<'a> {
 impl<'a> ProbePacket<'a> {
     pub(crate) fn new(
         context: &'a ThreadContext,
-        connection: &'a Connection,
+        connection: &'a WorkerConnection,
         probe: Probe,
     ) -> io::Result<Self> {
         if !connection.has_probes() {
             return Err(io::ErrorKind::Unsupported.into());
         }
 
-        // Frames on a fast route would push a probe on a slow one out of the replay window. Probes therefore take the
-        // numbers of packets without DF, of which weave peers send few.
+        // Frames on a fast route would push a probe on a slow one out of the replay window. Probes
+        // therefore take the numbers of packets without DF, of which weave peers send few.
         let bytes =
             connection.special_packet(context.own_name, SpecialFrame::Probe(probe), Df::Clear)?;
         if bytes.len() > usize::from(packet::MAX_PAYLOAD) {
@@ -125,7 +125,8 @@ impl<'a> ProbePacket<'a> {
         })
     }
 
-    /// Sends the packet with DF. If the kernel thinks it too long, that is reported as an event, and is not an error.
+    /// Sends the packet with DF. If the kernel thinks it too long, that is reported as an event,
+    /// and is not an error.
     pub(crate) fn send_udp(
         &self,
         to: SocketAddr,
@@ -142,7 +143,7 @@ impl<'a> ProbePacket<'a> {
             Err(error) => return Err(error),
         }
 
-        let headers = Headers {
+        let headers = SleeveHeaders {
             ipv6: to.is_ipv6(),
             sealed: self.connection.sealed(),
         };
@@ -166,13 +167,18 @@ impl<'a> ProbePacket<'a> {
     }
 
     /// Sends the packet in fragments, as frames of the session `next`.
-    pub(crate) fn send_through(&self, next: &Arc<Connection>) -> io::Result<()> {
+    pub(crate) fn send_through(&self, next: &Arc<WorkerConnection>) -> io::Result<()> {
         if !self.connection.sealed() {
             return Err(io::ErrorKind::Unsupported.into());
         }
 
         let mut queue = SendQueue::new(Arc::new(self.context.clone()));
-        queue.push_packet(next, self.connection.remote, Content::Probe, &self.bytes);
+        queue.push_packet(
+            next,
+            self.connection.remote,
+            FragmentContent::Probe,
+            &self.bytes,
+        );
         queue.flush();
         Ok(())
     }
@@ -187,7 +193,7 @@ impl<'a> ProbePacket<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::packet::{Kind, kind, special_len};
+    use super::super::packet::{SleeveFrameKind, kind, special_len};
     use super::*;
 
     #[test]
@@ -214,7 +220,10 @@ mod tests {
             assert_eq!(frame.len(), len);
             assert_eq!(decode(&frame[..len - 1]), None);
             frame.resize(1414, 0);
-            assert_eq!(kind(&frame), Kind::Special(SpecialFrame::Probe(probe)));
+            assert_eq!(
+                kind(&frame),
+                SleeveFrameKind::Special(SpecialFrame::Probe(probe))
+            );
             assert_eq!(
                 special_len(SpecialFrame::Probe(Probe { mtu: 1400, ..probe })),
                 1414

@@ -1,10 +1,11 @@
-//! Fragments: frames that carry parts of encrypted packets, so that these fit any path (wire.md 14.3).
+//! Fragments: frames that carry parts of encrypted packets, so that these fit any path (wire.md
+//! 14.3).
 //!
-//! States of a packet: *incomplete* from offset 0 on, until it is *complete* and returned, or *discarded*
-//! because data arrived out of order or newer packets displaced it.
+//! States of a packet: *incomplete* from offset 0 on, until it is *complete* and returned, or
+//! *discarded* because data arrived out of order or newer packets displaced it.
 //!
-//! Invariants: an incomplete packet has no gaps, there is at most one for each sender and ID, and their number
-//! is bounded.
+//! Invariants: an incomplete packet has no gaps, there is at most one for each sender and ID, and
+//! their number is bounded.
 
 use std::collections::VecDeque;
 
@@ -12,23 +13,26 @@ use weave_types::name::PeerName;
 
 use super::packet::ETH_LEN;
 
-/// Maximum number of packets that one thread puts together at a time. A further one replaces the oldest.
+/// Maximum number of packets that one thread puts together at a time. A further one replaces the
+/// oldest.
 const MAX_INCOMPLETE: usize = 32;
 
-/// Number of relays that a fragment may pass. Each host chooses its relays itself, so routes may form a loop.
+/// Number of relays that a fragment may pass. Each host chooses its relays itself, so routes may
+/// form a loop.
 pub(crate) const HOP_LIMIT: u8 = 32;
 
 /// Content of a fragmented packet. Relays cannot read it, but must not count probes as traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Content {
+pub(crate) enum FragmentContent {
     Frames = 0,
     Probe = 1,
 }
 
-/// Header of a fragment. It takes the place of an Ethernet header, with the source address zero that no container may use.
+/// Header of a fragment. It takes the place of an Ethernet header, with the source address zero
+/// that no container may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fragment {
-    pub(crate) content: Content,
+pub(crate) struct FragmentHeader {
+    pub(crate) content: FragmentContent,
     /// Number of relays that the fragment may still pass.
     pub(crate) hop_limit: u8,
     /// Number that the sender has given the packet.
@@ -39,7 +43,7 @@ pub(crate) struct Fragment {
     pub(crate) total: u16,
 }
 
-impl Fragment {
+impl FragmentHeader {
     /// Splits a frame into header and data; `None` if it is not a fragment.
     pub(crate) fn parse(frame: &[u8]) -> Option<(Self, &[u8])> {
         let (&[content, hop_limit, c, d, e, f, 0, 0, 0, 0, 0, 0, g, h], data) =
@@ -49,8 +53,8 @@ impl Fragment {
         };
 
         let content = match content {
-            0 => Content::Frames,
-            1 => Content::Probe,
+            0 => FragmentContent::Frames,
+            1 => FragmentContent::Probe,
             _ => return None,
         };
         let fragment = Self {
@@ -93,14 +97,14 @@ impl Fragment {
 pub(crate) struct Reassembler(VecDeque<(PacketId, Vec<u8>)>);
 
 /// Source peer, content and ID of a packet.
-type PacketId = (PeerName, Content, u16);
+type PacketId = (PeerName, FragmentContent, u16);
 
 impl Reassembler {
     /// Adds a fragment from the peer `src`, and returns the packet if that is complete.
     pub(crate) fn add(
         &mut self,
         src: PeerName,
-        fragment: Fragment,
+        fragment: FragmentHeader,
         data: &[u8],
     ) -> Option<Vec<u8>> {
         let id = (src, fragment.content, fragment.id);

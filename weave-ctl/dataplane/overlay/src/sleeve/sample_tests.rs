@@ -1,4 +1,5 @@
-//! Recorded sample of the UDP packets between weave hosts (tests/data/README.md). `golden_tests` has those of Weave Net.
+//! Recorded sample of the UDP packets between weave hosts (tests/data/README.md). `golden_tests`
+//! has those of Weave Net.
 #![allow(clippy::unwrap_used)]
 
 use weave_mesh::crypto::SessionKey;
@@ -7,9 +8,9 @@ use weave_testkit::sample::Sample;
 use weave_types::name::PeerName;
 
 use super::packet::{self, Df};
-use super::reassembly::{Content, Fragment};
+use super::reassembly::{FragmentContent, FragmentHeader};
 use super::seal::{Opener, Sealer};
-use super::{Probe, Session, probe};
+use super::{Probe, SleeveEncryption, probe};
 
 /// Encodes a probe. It is a reply if `observed` is a socket address.
 fn probe_frame(observed: &str) -> Vec<u8> {
@@ -24,8 +25,8 @@ fn probe_frame(observed: &str) -> Vec<u8> {
     })
 }
 
-fn fragment_frame(content: Content) -> Vec<u8> {
-    let fragment = Fragment {
+fn fragment_frame(content: FragmentContent) -> Vec<u8> {
+    let fragment = FragmentHeader {
         content,
         hop_limit: 9,
         id: 1,
@@ -52,17 +53,17 @@ fn the_recorded_sample_of_sleeves_packets_is_unchanged() {
         ),
         (
             "fragment of frames",
-            fragment_frame(Content::Frames),
+            fragment_frame(FragmentContent::Frames),
             Df::Set,
         ),
         (
             "fragment of a probe",
-            fragment_frame(Content::Probe),
+            fragment_frame(FragmentContent::Probe),
             Df::Set,
         ),
     ] {
         for (cipher, aes_gcm) in [("AES-GCM", true), ("XSalsa20", false)] {
-            let session = |outbound| Session {
+            let session = |outbound| SleeveEncryption {
                 key: SessionKey::new([7; 32]),
                 outbound,
                 aes_gcm,

@@ -1,12 +1,13 @@
-//! Encryption of sleeve: unique packet numbers for sent packets, a replay window for received ones (wire.md
-//! 6.3). Several threads may encrypt and decrypt packets of one connection at the same time.
+//! Encryption of sleeve: unique packet numbers for sent packets, a replay window for received ones
+//! (wire.md 6.3). Several threads may encrypt and decrypt packets of one connection at the same
+//! time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use super::Session;
-use super::cipher::gcm::Gcm;
-use super::cipher::{Cipher, TAG_LEN};
+use super::SleeveEncryption;
+use super::cipher::gcm::GcmCipher;
+use super::cipher::{SecretboxCipher, TAG_LEN};
 use super::packet::{Df, NAME_LEN, NUMBER_LEN, SEALED_OVERHEAD};
 
 /// Bit of the packet number that marks packets sent with DF set.
@@ -15,7 +16,8 @@ const DF: u64 = 1 << 63;
 /// Error while encrypting a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SealError {
-    /// The connection has used up its packet numbers and must be closed. A new connection has a new key.
+    /// The connection has used up its packet numbers and must be closed. A new connection has a new
+    /// key.
     #[error("UDP sequence numbers used up")]
     Exhausted,
     /// The packet is shorter than name, packet number and tag.
@@ -38,49 +40,49 @@ pub(crate) enum OpenError {
 }
 
 /// Cipher of one direction.
-enum Algorithm {
-    Salsa(Cipher),
-    Gcm(Box<Gcm>),
+enum PacketCipher {
+    Salsa(SecretboxCipher),
+    Gcm(Box<GcmCipher>),
 }
 
-impl Algorithm {
-    fn new(session: &Session, sender_outbound: bool) -> Self {
+impl PacketCipher {
+    fn new(session: &SleeveEncryption, sender_outbound: bool) -> Self {
         if session.aes_gcm {
-            Self::Gcm(Box::new(Gcm::new(&session.key, sender_outbound)))
+            Self::Gcm(Box::new(GcmCipher::new(&session.key, sender_outbound)))
         } else {
-            Self::Salsa(Cipher::new(&session.key, sender_outbound))
+            Self::Salsa(SecretboxCipher::new(&session.key, sender_outbound))
         }
     }
 }
 
 /// Encrypts the packets that this host sends on one connection.
 pub(crate) struct Sealer {
-    cipher: Algorithm,
-    /// Next packet numbers without and with DF. They start at 0 for each connection, because each connection
-    /// has a key of its own.
+    cipher: PacketCipher,
+    /// Next packet numbers without and with DF. They start at 0 for each connection, because each
+    /// connection has a key of its own.
     next: [AtomicU64; 2],
 }
 
 impl Sealer {
     /// Creates the sealer for packets from this host.
     #[must_use]
-    pub(crate) fn new(session: &Session) -> Self {
+    pub(crate) fn new(session: &SleeveEncryption) -> Self {
         Self {
-            cipher: Algorithm::new(session, session.outbound),
+            cipher: PacketCipher::new(session, session.outbound),
             next: [const { AtomicU64::new(0) }; 2],
         }
     }
 
-    /// Encrypts a packet in place. The packet starts with the name and space for packet number and tag
-    /// ([`SEALED_OVERHEAD`] bytes in all), followed by the records.
+    /// Encrypts a packet in place. The packet starts with the name and space for packet number and
+    /// tag ([`SEALED_OVERHEAD`] bytes in all), followed by the records.
     pub(crate) fn seal(&self, df: Df, packet: &mut [u8]) -> Result<(), SealError> {
         let len = packet.len();
         let Some((head, records)) = packet.split_first_chunk_mut::<SEALED_OVERHEAD>() else {
             return Err(SealError::Short(len));
         };
 
-        // The numbers only have to be unique, so no memory ordering is required. The counter keeps growing after the
-        // last number, but would wrap to zero only after 2^63 further calls.
+        // The numbers only have to be unique, so no memory ordering is required. The counter keeps
+        // growing after the last number, but would wrap to zero only after 2^63 further calls.
         let number = self.next[usize::from(df == Df::Set)].fetch_add(1, Ordering::Relaxed);
         if number & DF != 0 {
             return Err(SealError::Exhausted);
@@ -88,8 +90,8 @@ impl Sealer {
 
         let number = if df == Df::Set { number | DF } else { number };
         let tag = match &self.cipher {
-            Algorithm::Salsa(cipher) => cipher.seal(number, records),
-            Algorithm::Gcm(cipher) => cipher.seal(number, records),
+            PacketCipher::Salsa(cipher) => cipher.seal(number, records),
+            PacketCipher::Gcm(cipher) => cipher.seal(number, records),
         };
         let tag = tag.ok_or(SealError::Short(len))?;
 
@@ -101,22 +103,23 @@ impl Sealer {
 
 /// Decrypts the packets that the remote sends on one connection.
 pub(crate) struct Opener {
-    cipher: Algorithm,
+    cipher: PacketCipher,
     /// Replay windows without and with DF.
-    windows: [Mutex<Window>; 2],
+    windows: [Mutex<ReplayWindow>; 2],
 }
 
 impl Opener {
     /// Creates the opener for packets from the remote.
     #[must_use]
-    pub(crate) fn new(session: &Session) -> Self {
+    pub(crate) fn new(session: &SleeveEncryption) -> Self {
         Self {
-            cipher: Algorithm::new(session, !session.outbound),
+            cipher: PacketCipher::new(session, !session.outbound),
             windows: Default::default(),
         }
     }
 
-    /// Decrypts a packet in place, and returns its records. A forged packet does not change the replay window.
+    /// Decrypts a packet in place, and returns its records. A forged packet does not change the
+    /// replay window.
     pub(crate) fn open<'a>(&self, packet: &'a mut [u8]) -> Result<&'a mut [u8], OpenError> {
         let (head, records) = packet
             .split_first_chunk_mut::<SEALED_OVERHEAD>()
@@ -129,8 +132,8 @@ impl Opener {
         let number = u64::from_be_bytes(*number);
 
         let opened = match &self.cipher {
-            Algorithm::Salsa(cipher) => cipher.open(number, records, tag),
-            Algorithm::Gcm(cipher) => cipher.open(number, records, tag),
+            PacketCipher::Salsa(cipher) => cipher.open(number, records, tag),
+            PacketCipher::Gcm(cipher) => cipher.open(number, records, tag),
         };
         opened.ok_or(OpenError::Forged)?;
 
@@ -145,19 +148,20 @@ impl Opener {
     }
 }
 
-/// Number of packet numbers remembered below the highest one. Weave Net 2 remembers a million or more, but
-/// the sender cannot notice the difference (wire.md 12.23). At a million packets per second, a packet may
-/// still be overtaken for 16 ms, and by all packets in the queues of the worker threads.
+/// Number of packet numbers remembered below the highest one. Weave Net 2 remembers a million or
+/// more, but the sender cannot notice the difference (wire.md 12.23). At a million packets per
+/// second, a packet may still be overtaken for 16 ms, and by all packets in the queues of the
+/// worker threads.
 const WINDOW: u64 = 16384;
 
 /// Accepted packet numbers: one bit for each of the last [`WINDOW`] numbers, in a ring.
-struct Window {
+struct ReplayWindow {
     /// Highest accepted number plus one.
     next: u64,
     seen: [u64; (WINDOW / 64) as usize],
 }
 
-impl Default for Window {
+impl Default for ReplayWindow {
     fn default() -> Self {
         Self {
             next: 0,
@@ -166,9 +170,9 @@ impl Default for Window {
     }
 }
 
-impl Window {
-    /// Returns true once for each number, unless the number is [`WINDOW`] or more below the highest. `number`
-    /// must be below 2^63.
+impl ReplayWindow {
+    /// Returns true once for each number, unless the number is [`WINDOW`] or more below the
+    /// highest. `number` must be below 2^63.
     fn accept(&mut self, number: u64) -> bool {
         if let Some(skipped) = number.checked_sub(self.next) {
             self.forget(skipped);
@@ -226,8 +230,8 @@ mod tests {
             .collect()
     }
 
-    fn session(outbound: bool) -> Session {
-        Session {
+    fn session(outbound: bool) -> SleeveEncryption {
+        SleeveEncryption {
             key: SessionKey::new(bytes(KEY).try_into().unwrap()),
             outbound,
             aes_gcm: false,
@@ -378,7 +382,7 @@ mod tests {
 
     #[test]
     fn numbers_at_the_edge_of_the_window() {
-        let mut window = Window::default();
+        let mut window = ReplayWindow::default();
         let top = 5 * WINDOW + 17;
         assert!(window.accept(top));
         assert!(!window.accept(top - WINDOW));
@@ -409,14 +413,14 @@ mod tests {
             start in 0..DF / 2,
             order in Just((0..WINDOW).collect::<Vec<u64>>()).prop_shuffle(),
         ) {
-            let mut window = Window::default();
+            let mut window = ReplayWindow::default();
             prop_assert!(order.iter().all(|offset| window.accept(start + offset)));
             prop_assert!(!order.iter().any(|offset| window.accept(start + offset)));
         }
 
         #[test]
         fn the_window_matches_a_simple_model(start in 0..DF, steps in steps()) {
-            let mut window = Window::default();
+            let mut window = ReplayWindow::default();
             let mut seen = HashSet::new();
             let mut highest = None;
             let mut number = start;

@@ -1,15 +1,16 @@
-//! Send segmentation: splits GSO packets read from the TAP into frames as on a wire, and completes their
-//! checksums.
+//! Send segmentation: splits GSO packets read from the TAP into frames as on a wire, and completes
+//! their checksums.
 //!
-//! `VnetHeader` describes the offloads of one read. A GSO packet is not split in advance: each segment is built on demand, directly in the buffer from which it is sent.
+//! `VnetHeader` describes the offloads of one read. A GSO packet is not split in advance: each
+//! segment is built on demand, directly in the buffer from which it is sent.
 
 use super::checksum::{fold, sum, word};
 use super::packet::ETH_LEN;
 
 /// Length of the header in front of each frame on the TAP (`struct virtio_net_hdr`), in bytes.
 pub(crate) const VNET_HEADER_LEN: usize = 10;
-/// Flag of [`VnetHeader`]: the checksum field at `csum_start + csum_offset` holds the sum of the pseudo
-/// header only.
+/// Flag of [`VnetHeader`]: the checksum field at `csum_start + csum_offset` holds the sum of the
+/// pseudo header only.
 pub(crate) const NEEDS_CSUM: u8 = 1;
 /// Flag of [`VnetHeader`]: the checksum has been verified.
 pub(crate) const DATA_VALID: u8 = 2;
@@ -21,7 +22,8 @@ pub(crate) const GSO_TCPV4: u8 = 1;
 pub(crate) const GSO_TCPV6: u8 = 4;
 /// Type of [`VnetHeader`]: UDP datagrams of equal size.
 pub(crate) const GSO_UDP_L4: u8 = 5;
-/// Flag in [`VnetHeader::gso_type`]: the packet has TCP's CWR flag, which only the first segment keeps.
+/// Flag in [`VnetHeader::gso_type`]: the packet has TCP's CWR flag, which only the first segment
+/// keeps.
 const GSO_ECN: u8 = 0x80;
 
 /// Offset of the checksum in the TCP header, in bytes.
@@ -82,11 +84,11 @@ impl VnetHeader {
 /// Error: malformed frame from the TAP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed frame from the TAP")]
-pub(crate) struct Malformed;
+pub(crate) struct MalformedFrame;
 
 /// Frames in one read from the TAP.
 #[derive(Debug)]
-pub(crate) struct Frames<'a> {
+pub(crate) struct TapFrames<'a> {
     frame: &'a [u8],
     /// `None` for a single frame.
     segmentation: Option<Segmentation>,
@@ -123,16 +125,16 @@ pub(crate) fn network(frame: &[u8]) -> Option<(usize, u16)> {
     None
 }
 
-impl<'a> Frames<'a> {
+impl<'a> TapFrames<'a> {
     /// Parses a read from the TAP. Completes the checksum of a single frame in place.
-    pub(crate) fn new(header: VnetHeader, frame: &'a mut [u8]) -> Result<Self, Malformed> {
+    pub(crate) fn new(header: VnetHeader, frame: &'a mut [u8]) -> Result<Self, MalformedFrame> {
         if frame.len() < ETH_LEN {
-            return Err(Malformed);
+            return Err(MalformedFrame);
         }
 
         if header.gso_type == GSO_NONE {
             if header.flags & NEEDS_CSUM != 0 {
-                finish_checksum(header, frame).ok_or(Malformed)?;
+                finish_checksum(header, frame).ok_or(MalformedFrame)?;
             }
             return Ok(Self {
                 frame,
@@ -140,7 +142,7 @@ impl<'a> Frames<'a> {
             });
         }
 
-        let segmentation = Segmentation::new(header, frame).ok_or(Malformed)?;
+        let segmentation = Segmentation::new(header, frame).ok_or(MalformedFrame)?;
         Ok(Self {
             frame,
             segmentation: Some(segmentation),

@@ -1,24 +1,26 @@
-//! Send queue of a sleeve worker thread: gathers frames by neighbour and path while a batch is processed, laid out
-//! so that one system call sends many packets (wire.md 6.8, "Aggregation").
+//! Send queue of a sleeve worker thread: gathers frames by neighbour and path while a batch is
+//! processed, laid out so that one system call sends many packets (wire.md 6.8, "Aggregation").
 //!
-//! `SendQueue` keeps one `PacketBuilder` for each neighbour and path. A builder packs frames into packets and encrypts them in place. Consecutive packets of equal size form one GSO message, and a flush sends the messages for several neighbours together.
+//! `SendQueue` keeps one `PacketBuilder` for each neighbour and path. A builder packs frames into
+//! packets and encrypts them in place. Consecutive packets of equal size form one GSO message, and
+//! a flush sends the messages for several neighbours together.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use weave_paths::sleeve::headers::Headers;
+use weave_paths::sleeve::headers::SleeveHeaders;
 use weave_types::name::PeerName;
 
 use super::packet::{
     self, Df, ETH_LEN, MAX_PAYLOAD, NAME_LEN, NUMBER_LEN, RECORD_HEADER_LEN, SEALED_OVERHEAD,
     packet_overhead, record_header,
 };
-use super::reassembly::{Content, Fragment, HOP_LIMIT};
+use super::reassembly::{FragmentContent, FragmentHeader, HOP_LIMIT};
 use super::shared::ThreadContext;
-use super::snapshot::{Connection, Origin};
-use super::socket::{MAX_SEGMENTS, Message, path_mtu};
-use super::{NextHop, PathEvent, Transport};
+use super::snapshot::{ReportOrigin, WorkerConnection};
+use super::socket::{MAX_SEGMENTS, UdpMessage, path_mtu};
+use super::{NextHop, PathEvent, SleeveTransport};
 
 /// Maximum number of frames in one packet.
 const MAX_FRAMES: u32 = 100;
@@ -39,9 +41,9 @@ pub(crate) struct PeerPair {
 /// Next hop with everything needed to write a packet.
 pub(crate) enum ResolvedNextHop<'a> {
     /// Sleeve packets on this connection, with this traffic class.
-    Sleeve(&'a Arc<Connection>, u8),
+    Sleeve(&'a Arc<WorkerConnection>, u8),
     /// Packets of the first connection, in fragments on the second.
-    Fragments(&'a Arc<Connection>, &'a Arc<Connection>),
+    Fragments(&'a Arc<WorkerConnection>, &'a Arc<WorkerConnection>),
     /// VXLAN packets with this VNI and traffic class.
     Vxlan(NextHop, u32, u8),
 }
@@ -52,14 +54,15 @@ pub(crate) struct SendQueue {
     builders: Vec<PacketBuilder>,
     spare: Vec<Vec<u8>>,
     vxlan: super::vxlan::VxlanOut,
-    /// Connections of the packet in `whole`, as in [`ResolvedNextHop::Fragments`]. It is cut up once its frame has been written.
-    uncut: Option<(Arc<Connection>, Arc<Connection>)>,
+    /// Connections of the packet in `whole`, as in [`ResolvedNextHop::Fragments`]. It is cut up
+    /// once its frame has been written.
+    uncut: Option<(Arc<WorkerConnection>, Arc<WorkerConnection>)>,
     whole: Vec<u8>,
 }
 
 /// Builds packets for one neighbour on one path (DF or fragmentable).
 struct PacketBuilder {
-    connection: Arc<Connection>,
+    connection: Arc<WorkerConnection>,
     df: Df,
     /// Traffic class of all packets in `buffer`.
     class: u8,
@@ -88,12 +91,13 @@ impl SendQueue {
         }
     }
 
-    /// Reserves space for a frame of `len` bytes on a connection. The caller fills the space at once. Returns
-    /// `None`, and counts the drop, if the frame is too long or the neighbour's address is not known.
+    /// Reserves space for a frame of `len` bytes on a connection. The caller fills the space at
+    /// once. Returns `None`, and counts the drop, if the frame is too long or the neighbour's
+    /// address is not known.
     #[inline]
     pub(crate) fn reserve_frame(
         &mut self,
-        connection: &Arc<Connection>,
+        connection: &Arc<WorkerConnection>,
         df: Df,
         class: u8,
         peers: PeerPair,
@@ -102,7 +106,8 @@ impl SendQueue {
         let index = self.builder(connection, df)?;
         let builder = self.builders.get_mut(index)?;
 
-        // Send what is queued when the class changes. A separate builder for each class would reorder a TCP connection in which only some packets use ECN.
+        // Send what is queued when the class changes. A separate builder for each class would
+        // reorder a TCP connection in which only some packets use ECN.
         if builder.class != class {
             builder.finish(&self.context);
             builder.send(&self.context, builder.buffer.len());
@@ -112,8 +117,8 @@ impl SendQueue {
         builder.reserve_frame(&self.context, peers, len)
     }
 
-    /// Reserves space for a frame of `len` bytes. The caller fills the space at once. Returns `None` as
-    /// [`SendQueue::reserve_frame`] does.
+    /// Reserves space for a frame of `len` bytes. The caller fills the space at once. Returns
+    /// `None` as [`SendQueue::reserve_frame`] does.
     #[inline]
     pub(crate) fn reserve(
         &mut self,
@@ -162,7 +167,7 @@ impl SendQueue {
         if let Some(sealer) = &connection.shared.sealer
             && sealer.seal(Df::Set, &mut whole).is_ok()
         {
-            self.push_packet(&next, connection.remote, Content::Frames, &whole);
+            self.push_packet(&next, connection.remote, FragmentContent::Frames, &whole);
         }
         self.whole = whole;
     }
@@ -170,9 +175,9 @@ impl SendQueue {
     /// Queues the fragments of an encrypted packet for `dst`, which has at most 65,535 bytes.
     pub(crate) fn push_packet(
         &mut self,
-        next: &Arc<Connection>,
+        next: &Arc<WorkerConnection>,
         dst: PeerName,
-        content: Content,
+        content: FragmentContent,
         packet: &[u8],
     ) {
         // The end of the packet number tells packets apart.
@@ -180,7 +185,7 @@ impl SendQueue {
             return;
         };
 
-        let fragment = Fragment {
+        let fragment = FragmentHeader {
             content,
             hop_limit: HOP_LIMIT,
             id: u16::from_be_bytes([high, low]),
@@ -191,12 +196,13 @@ impl SendQueue {
         self.push_fragments(next, PeerPair { src, dst }, fragment, packet);
     }
 
-    /// Queues data that begin at `fragment`. They are cut so that they fill packets, of which one system call then sends many.
+    /// Queues data that begin at `fragment`. They are cut so that they fill packets, of which one
+    /// system call then sends many.
     pub(crate) fn push_fragments(
         &mut self,
-        next: &Arc<Connection>,
+        next: &Arc<WorkerConnection>,
         peers: PeerPair,
-        mut fragment: Fragment,
+        mut fragment: FragmentHeader,
         mut data: &[u8],
     ) {
         while !data.is_empty()
@@ -230,7 +236,7 @@ impl SendQueue {
         }
     }
 
-    fn builder(&mut self, connection: &Arc<Connection>, df: Df) -> Option<usize> {
+    fn builder(&mut self, connection: &Arc<WorkerConnection>, df: Df) -> Option<usize> {
         let existing = self
             .builders
             .iter()
@@ -239,7 +245,7 @@ impl SendQueue {
             return Some(index);
         }
 
-        if connection.state.remote.is_none() && connection.state.transport != Transport::Tcp {
+        if connection.state.remote.is_none() && connection.state.transport != SleeveTransport::Tcp {
             self.context.counters.drop_no_contact.count();
             return None;
         }
@@ -283,8 +289,9 @@ impl SendQueue {
         self.vxlan.flush();
     }
 
-    /// Sends the packets for several neighbours in one system call. Packets that the kernel refuses stay
-    /// queued: they are then sent one neighbour at a time, which shows which of them cannot be reached.
+    /// Sends the packets for several neighbours in one system call. Packets that the kernel refuses
+    /// stay queued: they are then sent one neighbour at a time, which shows which of them cannot be
+    /// reached.
     fn send_together(&mut self, df: Df) {
         if self.builders.len() < 2 {
             return;
@@ -296,7 +303,7 @@ impl SendQueue {
             .builders
             .iter_mut()
             .filter(|builder| {
-                builder.connection.state.transport != Transport::Tcp
+                builder.connection.state.transport != SleeveTransport::Tcp
                     && builder.df == df
                     && !builder.buffer.is_empty()
                     && (builder.finished <= 1 || socket.supports_gso())
@@ -306,12 +313,12 @@ impl SendQueue {
             return;
         }
 
-        let messages: Vec<Message<'_>> = ready
+        let messages: Vec<UdpMessage<'_>> = ready
             .iter()
             .filter_map(|builder| builder.message())
             .collect();
-        // All connections have an address, or there would be no builder. Should one be missing, each message
-        // is sent separately.
+        // All connections have an address, or there would be no builder. Should one be missing,
+        // each message is sent separately.
         if messages.len() != ready.len() {
             return;
         }
@@ -328,8 +335,8 @@ impl SendQueue {
 
 impl PacketBuilder {
     /// Returns the finished packets as one message.
-    fn message(&self) -> Option<Message<'_>> {
-        Some(Message {
+    fn message(&self) -> Option<UdpMessage<'_>> {
+        Some(UdpMessage {
             remote: self.connection.state.remote?,
             local: self.connection.state.local,
             contents: &self.buffer,
@@ -407,8 +414,8 @@ impl PacketBuilder {
         self.buffer.get_mut(at..)
     }
 
-    /// Finishes the current packet. Sends the finished packets if no other packet can join them in one
-    /// message.
+    /// Finishes the current packet. Sends the finished packets if no other packet can join them in
+    /// one message.
     fn finish(&mut self, context: &ThreadContext) {
         if self.frames == 0 {
             return;
@@ -463,7 +470,7 @@ impl PacketBuilder {
 /// Sends packets of `segment` bytes each to a neighbour. The last packet may be shorter.
 fn transmit(
     context: &ThreadContext,
-    connection: &Connection,
+    connection: &WorkerConnection,
     df: Df,
     class: u8,
     packets: &[u8],
@@ -471,7 +478,7 @@ fn transmit(
 ) {
     let count = packets.len().div_ceil(segment.max(1)) as u64;
 
-    if connection.state.transport == Transport::Tcp {
+    if connection.state.transport == SleeveTransport::Tcp {
         return if connection.peer.stream.push(packets.chunks(segment.max(1))) {
             connection
                 .peer
@@ -487,7 +494,7 @@ fn transmit(
     };
 
     let socket = context.socket(df);
-    let message = |contents, segment| Message {
+    let message = |contents, segment| UdpMessage {
         remote,
         local: connection.state.local,
         contents,
@@ -510,8 +517,8 @@ fn transmit(
         };
         match error.raw_os_error() {
             Some(libc::EIO) => socket.disable_gso(),
-            // Kernels also return these errors for packets longer than the path's MTU. Sending each packet
-            // separately shows whether that is the cause.
+            // Kernels also return these errors for packets longer than the path's MTU. Sending each
+            // packet separately shows whether that is the cause.
             Some(libc::EINVAL | libc::EMSGSIZE) => {}
             _ => return on_send_error(context, connection, df, &error, count),
         }
@@ -534,7 +541,7 @@ fn transmit(
 
 fn on_send_error(
     context: &ThreadContext,
-    connection: &Connection,
+    connection: &WorkerConnection,
     df: Df,
     error: &io::Error,
     count: u64,
@@ -542,7 +549,7 @@ fn on_send_error(
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => {
             context.counters.drop_path_mtu.add(count);
-            if df == Df::Set && connection.may_report(context.now(), Origin::Neighbour) {
+            if df == Df::Set && connection.may_report(context.now(), ReportOrigin::Neighbour) {
                 report_path_mtu(context, connection);
             }
         }
@@ -551,13 +558,13 @@ fn on_send_error(
     }
 }
 
-/// Reports, at most once a second, if the kernel believes that packets of the size in use are too long.
-/// Sending does not fail because of ICMP errors, so nothing else would show them.
-fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
+/// Reports, at most once a second, if the kernel believes that packets of the size in use are too
+/// long. Sending does not fail because of ICMP errors, so nothing else would show them.
+fn watch_path_mtu(context: &ThreadContext, connection: &WorkerConnection) {
     let second = context.now().as_secs();
     let checked = &connection.shared.mtu_checked;
-    let is_due =
-        checked.load(Ordering::Relaxed) != second && connection.state.transport == Transport::Udp;
+    let is_due = checked.load(Ordering::Relaxed) != second
+        && connection.state.transport == SleeveTransport::Udp;
     if !is_due {
         return;
     }
@@ -573,7 +580,7 @@ fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
         return;
     };
 
-    let headers = Headers {
+    let headers = SleeveHeaders {
         ipv6: remote.is_ipv6(),
         sealed: connection.sealed(),
     };
@@ -584,8 +591,9 @@ fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
     }
 }
 
-/// Asks the kernel for the MTU of the path to a neighbour, and reports it to the daemon's event loop.
-pub(crate) fn report_path_mtu(context: &ThreadContext, connection: &Connection) {
+/// Asks the kernel for the MTU of the path to a neighbour, and reports it to the daemon's event
+/// loop.
+pub(crate) fn report_path_mtu(context: &ThreadContext, connection: &WorkerConnection) {
     if let Some(remote) = connection.state.remote
         && let Ok(path_mtu) = path_mtu(connection.state.local, remote)
     {

@@ -8,9 +8,9 @@ use weave_paths::SessionId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::allowed::Refusals;
+use super::allowed::AddressRefusals;
 use super::counters::ThreadCounters;
-use super::held::Held;
+use super::held::HeldFrames;
 use super::packet::Df;
 use super::socket::DualSocket;
 use super::{FrameSource, PathEvent};
@@ -18,14 +18,16 @@ use super::{FrameSource, PathEvent};
 /// Callback for special frames and path MTU changes, called by the worker threads.
 pub(crate) type OnPathEvent = Arc<dyn Fn(SessionId, PathEvent) + Send + Sync>;
 
-/// Callback for another protocol that shares sleeve's port. It returns true if it has taken the datagram. It must not block.
+/// Callback for another protocol that shares sleeve's port. It returns true if it has taken the
+/// datagram. It must not block.
 pub(crate) type Divert = Box<dyn Fn(SocketAddr, &[u8]) -> bool + Send + Sync>;
 
-/// Callback for the first frames to a peer whose path opens on demand, called by the worker threads. It must not block.
+/// Callback for the first frames to a peer whose path opens on demand, called by the worker
+/// threads. It must not block.
 pub(crate) type OnDemand = Box<dyn Fn(PeerName) + Send + Sync>;
 
 /// Sockets of one worker.
-pub(crate) struct Sockets {
+pub(crate) struct WorkerSockets {
     /// Sockets with DF set: packets are never fragmented.
     pub(crate) df: DualSocket,
     /// Sockets without DF: the kernel may fragment packets.
@@ -44,7 +46,7 @@ pub(crate) struct ThreadContext {
     /// Bits of a frame's traffic class that its packet gets.
     pub(crate) copied: u8,
     /// Sockets of the worker.
-    pub(crate) sockets: Arc<Sockets>,
+    pub(crate) sockets: Arc<WorkerSockets>,
     /// Counters of this thread.
     pub(crate) counters: Arc<ThreadCounters>,
     /// Events for the daemon's event loop.
@@ -53,9 +55,9 @@ pub(crate) struct ThreadContext {
     pub(crate) divert: Arc<OnceLock<Divert>>,
     pub(crate) on_demand: Arc<OnceLock<OnDemand>>,
     /// Frames of all threads that wait for a path.
-    pub(crate) held: Arc<Mutex<Held>>,
+    pub(crate) held: Arc<Mutex<HeldFrames>>,
     /// Refusals of all threads.
-    pub(crate) refusals: Arc<Refusals>,
+    pub(crate) refusals: Arc<AddressRefusals>,
     /// Start time of the engine.
     pub(crate) start: Instant,
 }

@@ -1,7 +1,9 @@
-//! Snapshot of connections and forwarding tables for sleeve's worker threads. The daemon replaces the snapshot as
-//! a whole, and each thread adopts the new one between two batches, so that no packet takes a lock.
+//! Snapshot of connections and forwarding tables for sleeve's worker threads. The daemon replaces
+//! the snapshot as a whole, and each thread adopts the new one between two batches, so that no
+//! packet takes a lock.
 //!
-//! The daemon publishes through `SharedSnapshot`. Each thread has a `SnapshotReader`, which notices a new snapshot by its generation number.
+//! The daemon publishes through `SharedSnapshot`. Each thread has a `SnapshotReader`, which notices
+//! a new snapshot by its generation number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,13 +18,15 @@ use weave_types::name::PeerName;
 
 use super::macs::Mac;
 use super::packet::{self, Df};
-use super::peer::Peer;
+use super::peer::SleevePeer;
 use super::seal::{Opener, Sealer};
-use super::{Limits, PathState, SleeveConnection, SpecialFrame, Tables, Transport};
+use super::{
+    PathState, SleeveConnection, SleeveLimits, SleeveTables, SleeveTransport, SpecialFrame,
+};
 
 /// Sender of the packet that causes a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ReportOrigin {
     /// The neighbour, as far as this host can tell.
     Neighbour,
     /// Possibly somebody else.
@@ -31,7 +35,7 @@ pub(crate) enum Origin {
 
 /// Session, as the worker threads see it.
 #[derive(Clone)]
-pub(crate) struct Connection {
+pub(crate) struct WorkerConnection {
     pub(crate) id: SessionId,
     /// Name of the neighbour.
     pub remote: PeerName,
@@ -44,34 +48,39 @@ pub(crate) struct Connection {
     /// Addresses and limits, which may change.
     pub(crate) state: PathState,
     /// Parts shared by all versions of this connection.
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedSessionState>,
     /// Parts shared by all sessions with the peer.
-    pub(crate) peer: Arc<Peer>,
+    pub(crate) peer: Arc<SleevePeer>,
 }
 
 /// Parts of a connection that outlive a change of its addresses or limits.
-pub(crate) struct Shared {
+pub(crate) struct SharedSessionState {
     /// `None` if the connection is not encrypted.
     pub(crate) sealer: Option<Sealer>,
     /// `None` if the connection is not encrypted.
     pub(crate) opener: Option<Opener>,
-    /// Number of events reported to the daemon in the current period, with the period in the upper 32 bits.
-    /// Unauthenticated senders and the neighbour are counted separately.
+    /// Number of events reported to the daemon in the current period, with the period in the upper
+    /// 32 bits. Unauthenticated senders and the neighbour are counted separately.
     reports: [AtomicU64; 2],
     /// Second in which the kernel was last asked for the MTU of the path.
     pub(crate) mtu_checked: AtomicU64,
 }
 
-/// Maximum number of events reported for one connection in [`REPORT_PERIOD_MS`], counted separately for the neighbour
-/// and for unauthenticated senders. Without encryption, any host can send special frames.
+/// Maximum number of events reported for one connection in [`REPORT_PERIOD_MS`], counted separately
+/// for the neighbour and for unauthenticated senders. Without encryption, any host can send special
+/// frames.
 const MAX_REPORTS: u64 = 64;
 /// Length of the rate limit's period, in milliseconds.
 const REPORT_PERIOD_MS: u64 = 100;
 
-impl Connection {
+impl WorkerConnection {
     /// Creates a connection.
     #[must_use]
-    pub(crate) fn new(connection: SleeveConnection, state: PathState, peer: Arc<Peer>) -> Self {
+    pub(crate) fn new(
+        connection: SleeveConnection,
+        state: PathState,
+        peer: Arc<SleevePeer>,
+    ) -> Self {
         let session = connection.session.as_ref();
         Self {
             id: connection.id,
@@ -81,7 +90,7 @@ impl Connection {
             ecn: connection.ecn,
             state,
             peer,
-            shared: Arc::new(Shared {
+            shared: Arc::new(SharedSessionState {
                 sealer: session.map(Sealer::new),
                 opener: session.map(Opener::new),
                 reports: Default::default(),
@@ -102,7 +111,7 @@ impl Connection {
 
     /// Size limits of the connection.
     #[must_use]
-    pub(crate) fn limits(&self) -> Limits {
+    pub(crate) fn limits(&self) -> SleeveLimits {
         self.state.limits
     }
 
@@ -117,7 +126,8 @@ impl Connection {
         self.session_ids.is_some() || self.strict_source
     }
 
-    /// Returns a packet with one special frame. `sequence` selects the packet numbers of encryption.
+    /// Returns a packet with one special frame. `sequence` selects the packet numbers of
+    /// encryption.
     pub(crate) fn special_packet(
         &self,
         own_name: PeerName,
@@ -137,12 +147,13 @@ impl Connection {
         Ok(packet)
     }
 
-    /// Returns whether another event may be reported to the daemon, and counts it. Unauthenticated senders
-    /// do not use up the neighbour's quota. Threads that race may exceed the limit by a few.
+    /// Returns whether another event may be reported to the daemon, and counts it. Unauthenticated
+    /// senders do not use up the neighbour's quota. Threads that race may exceed the limit by a
+    /// few.
     #[must_use]
-    pub(crate) fn may_report(&self, now: Now, origin: Origin) -> bool {
+    pub(crate) fn may_report(&self, now: Now, origin: ReportOrigin) -> bool {
         let [unauthenticated, neighbour] = &self.shared.reports;
-        let reports = if origin == Origin::Neighbour {
+        let reports = if origin == ReportOrigin::Neighbour {
             neighbour
         } else {
             unauthenticated
@@ -166,13 +177,13 @@ impl Connection {
 
 /// Connections and forwarding tables at one moment.
 #[derive(Clone, Default)]
-pub(crate) struct Snapshot {
+pub(crate) struct SleeveSnapshot {
     /// All sessions.
-    pub(crate) connections: BTreeMap<SessionId, Arc<Connection>>,
+    pub(crate) connections: BTreeMap<SessionId, Arc<WorkerConnection>>,
     /// Connection on which the packets with each name or session ID are received: the newest.
-    pub(crate) by_peer: BTreeMap<PeerName, Arc<Connection>>,
+    pub(crate) by_peer: BTreeMap<PeerName, Arc<WorkerConnection>>,
     /// Forwarding tables.
-    pub(crate) tables: Arc<Tables>,
+    pub(crate) tables: Arc<SleeveTables>,
     /// Multicast groups that each neighbour needs. Those that are not listed need all.
     pub(crate) groups: Arc<BTreeMap<PeerName, BTreeSet<IpAddr>>>,
     /// Addresses that each host may use; `None` without host keys.
@@ -181,16 +192,16 @@ pub(crate) struct Snapshot {
     pub(crate) containers: Arc<BTreeMap<IpAddr, Mac>>,
 }
 
-impl Snapshot {
+impl SleeveSnapshot {
     /// Returns the connection to the neighbour that gets the fragments for a peer.
-    pub(crate) fn relay(&self, peer: PeerName) -> Option<&Arc<Connection>> {
+    pub(crate) fn relay(&self, peer: PeerName) -> Option<&Arc<WorkerConnection>> {
         let next = self.connections.get(self.tables.relays.get(&peer)?)?;
         // The tables may lag behind an update of the session.
-        (next.state.transport != Transport::Relay).then_some(next)
+        (next.state.transport != SleeveTransport::Relay).then_some(next)
     }
 
     /// Adds a connection. Packets of its neighbour are received on this connection from now on.
-    pub(crate) fn add(&mut self, connection: Connection) {
+    pub(crate) fn add(&mut self, connection: WorkerConnection) {
         let connection = Arc::new(connection);
         self.by_peer
             .insert(connection.their_session_id(), Arc::clone(&connection));
@@ -203,9 +214,9 @@ impl Snapshot {
             return;
         };
 
-        *connection = Arc::new(Connection {
+        *connection = Arc::new(WorkerConnection {
             state,
-            ..Connection::clone(connection)
+            ..WorkerConnection::clone(connection)
         });
 
         if let Some(current) = self
@@ -233,26 +244,26 @@ impl Snapshot {
     }
 }
 
-/// Current [`Snapshot`], shared by the daemon and the worker threads.
+/// Current [`SleeveSnapshot`], shared by the daemon and the worker threads.
 #[derive(Default)]
 pub(crate) struct SharedSnapshot {
     generation: AtomicU64,
-    current: Mutex<Arc<Snapshot>>,
+    current: Mutex<Arc<SleeveSnapshot>>,
 }
 
 impl SharedSnapshot {
-    fn lock(&self) -> MutexGuard<'_, Arc<Snapshot>> {
+    fn lock(&self) -> MutexGuard<'_, Arc<SleeveSnapshot>> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the current snapshot.
     #[must_use]
-    pub(crate) fn get(&self) -> Arc<Snapshot> {
+    pub(crate) fn get(&self) -> Arc<SleeveSnapshot> {
         Arc::clone(&self.lock())
     }
 
     /// Publishes a changed snapshot.
-    pub(crate) fn change(&self, edit: impl FnOnce(&mut Snapshot)) {
+    pub(crate) fn change(&self, edit: impl FnOnce(&mut SleeveSnapshot)) {
         let mut current = self.lock();
         edit(Arc::make_mut(&mut current));
         self.generation.fetch_add(1, Ordering::Release);
@@ -263,7 +274,7 @@ impl SharedSnapshot {
 pub(crate) struct SnapshotReader {
     published: Arc<SharedSnapshot>,
     seen: u64,
-    snapshot: Arc<Snapshot>,
+    snapshot: Arc<SleeveSnapshot>,
 }
 
 impl SnapshotReader {
@@ -280,7 +291,7 @@ impl SnapshotReader {
     }
 
     /// Returns the latest snapshot. Costs one atomic load if nothing has changed.
-    pub(crate) fn latest(&mut self) -> Arc<Snapshot> {
+    pub(crate) fn latest(&mut self) -> Arc<SleeveSnapshot> {
         let generation = self.published.generation.load(Ordering::Acquire);
         if generation != self.seen {
             self.snapshot = self.published.get();

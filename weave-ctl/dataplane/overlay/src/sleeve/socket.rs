@@ -1,7 +1,9 @@
-//! UDP sockets of sleeve, with and without the "don't fragment" bit (DF). One system call sends or receives several
-//! messages, each with several packets.
+//! UDP sockets of sleeve, with and without the "don't fragment" bit (DF). One system call sends or
+//! receives several messages, each with several packets.
 //!
-//! `DualSocket` pairs an IPv4 and an IPv6 socket with the same options, and picks one by the destination of a message. The module also asks the kernel for the path MTU, and wraps `poll` for the worker threads.
+//! `DualSocket` pairs an IPv4 and an IPv6 socket with the same options, and picks one by the
+//! destination of a message. The module also asks the kernel for the path MTU, and wraps `poll` for
+//! the worker threads.
 
 use super::packet::Df;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -17,36 +19,37 @@ use nix::sys::socket::{
 use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
-use weave_sockets::{Claim, Key};
+use weave_sockets::{SocketClaim, SocketKey};
 use weave_types::sockopt::{self, set};
 
 /// Maximum number of packets in one message that all kernels support.
 pub(crate) const MAX_SEGMENTS: usize = 64;
 /// Maximum number of messages in one system call.
 pub(crate) const MAX_MESSAGES: usize = 32;
-/// Size of the kernel's send and receive buffers of each socket, in bytes: some milliseconds at 10 Gb/s.
+/// Size of the kernel's send and receive buffers of each socket, in bytes: some milliseconds at 10
+/// Gb/s.
 const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
 /// UDP socket for one address family.
-pub(crate) struct Socket {
+pub(crate) struct FamilySocket {
     socket: RawSocket,
     /// Local address; its port is 0 if the kernel has chosen one.
     pub(crate) address: SocketAddr,
     state: UdpSocketState,
-    _claim: Claim,
+    _claim: SocketClaim,
 }
 
 /// UDP sockets for IPv4 and IPv6 with the same options. One of them may be missing.
 pub(crate) struct DualSocket {
-    ipv4: Option<Socket>,
-    ipv6: Option<Socket>,
+    ipv4: Option<FamilySocket>,
+    ipv6: Option<FamilySocket>,
     /// The kernel can split a message into packets (UDP GSO).
     gso: AtomicBool,
 }
 
 /// Message to send: one packet, or several of equal size for one destination.
 #[derive(Clone, Copy)]
-pub(crate) struct Message<'a> {
+pub(crate) struct UdpMessage<'a> {
     /// Destination address.
     pub(crate) remote: SocketAddr,
     /// Source address, of the same family. If unspecified, the kernel chooses one.
@@ -61,37 +64,38 @@ pub(crate) struct Message<'a> {
 
 /// Purpose of a socket.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    /// Sleeve packets, which are never fragmented if `df` is set. Several sockets share the port, and each has its `index`.
+enum SocketPurpose {
+    /// Sleeve packets, which are never fragmented if `df` is set. Several sockets share the port,
+    /// and each has its `index`.
     Sleeve { df: Df, index: usize },
     /// Sending VXLAN: any source port, DF set, no checksum (wire.md 8.1).
     Vxlan,
 }
 
 impl DualSocket {
-    /// Opens one of several pairs of sockets on the same port, for all addresses or for `host` only. `df`: packets are
-    /// never fragmented.
+    /// Opens one of several pairs of sockets on the same port, for all addresses or for `host`
+    /// only. `df`: packets are never fragmented.
     pub(crate) fn shared(
         host: Option<IpAddr>,
         port: u16,
         index: usize,
         df: Df,
     ) -> io::Result<Self> {
-        Self::open(host, port, Purpose::Sleeve { df, index })
+        Self::open(host, port, SocketPurpose::Sleeve { df, index })
     }
 
     /// Opens sockets for sending VXLAN.
     pub(crate) fn vxlan() -> io::Result<Self> {
-        Self::open(None, 0, Purpose::Vxlan)
+        Self::open(None, 0, SocketPurpose::Vxlan)
     }
 
-    fn open(host: Option<IpAddr>, port: u16, purpose: Purpose) -> io::Result<Self> {
+    fn open(host: Option<IpAddr>, port: u16, purpose: SocketPurpose) -> io::Result<Self> {
         // `::` includes IPv4.
         let host = host.filter(|host| *host != Ipv6Addr::UNSPECIFIED);
         let open = |any: IpAddr| {
             let address = host.unwrap_or(any);
             (address.is_ipv4() == any.is_ipv4())
-                .then(|| Socket::open(SocketAddr::new(address, port), purpose))
+                .then(|| FamilySocket::open(SocketAddr::new(address, port), purpose))
                 .transpose()
         };
 
@@ -108,7 +112,7 @@ impl DualSocket {
     }
 
     /// Returns the socket for each family: IPv4, IPv6.
-    pub(crate) fn both(&self) -> [Option<&Socket>; 2] {
+    pub(crate) fn both(&self) -> [Option<&FamilySocket>; 2] {
         [self.ipv4.as_ref(), self.ipv6.as_ref()]
     }
 
@@ -177,13 +181,13 @@ impl DualSocket {
         Ok(())
     }
 
-    /// Sends up to [`MAX_MESSAGES`] messages, and returns how many the kernel accepted: at least one. Stops before a
-    /// message of a family other than the first.
+    /// Sends up to [`MAX_MESSAGES`] messages, and returns how many the kernel accepted: at least
+    /// one. Stops before a message of a family other than the first.
     ///
     /// # Errors
     ///
     /// Returns the error of the first message if the kernel refuses it.
-    pub(crate) fn send(&self, messages: &[Message<'_>]) -> io::Result<usize> {
+    pub(crate) fn send(&self, messages: &[UdpMessage<'_>]) -> io::Result<usize> {
         let Some(first) = messages.first() else {
             return Ok(0);
         };
@@ -207,15 +211,16 @@ impl DualSocket {
     }
 }
 
-impl Socket {
-    fn open(address: SocketAddr, purpose: Purpose) -> io::Result<Self> {
+impl FamilySocket {
+    fn open(address: SocketAddr, purpose: SocketPurpose) -> io::Result<Self> {
         let (df, index) = match purpose {
-            Purpose::Sleeve { df, index } => (df, index),
-            Purpose::Vxlan => (Df::Set, 0),
+            SocketPurpose::Sleeve { df, index } => (df, index),
+            SocketPurpose::Vxlan => (Df::Set, 0),
         };
 
-        let (socket, claim) =
-            weave_sockets::open(Key::Udp(address, index), || Self::bind(address, purpose))?;
+        let (socket, claim) = weave_sockets::open(SocketKey::Udp(address, index), || {
+            Self::bind(address, purpose)
+        })?;
         let state = UdpSocketState::new((&socket).into())?;
 
         // `UdpSocketState::new` has set these options to other values.
@@ -240,7 +245,7 @@ impl Socket {
         })
     }
 
-    fn bind(address: SocketAddr, purpose: Purpose) -> io::Result<RawSocket> {
+    fn bind(address: SocketAddr, purpose: SocketPurpose) -> io::Result<RawSocket> {
         let socket = RawSocket::new(
             Domain::for_address(address),
             Type::DGRAM,
@@ -248,8 +253,8 @@ impl Socket {
         )?;
 
         match purpose {
-            Purpose::Sleeve { .. } => socket.set_reuse_port(true)?,
-            Purpose::Vxlan => sockopt::omit_checksum(&socket, address.ip())?,
+            SocketPurpose::Sleeve { .. } => socket.set_reuse_port(true)?,
+            SocketPurpose::Vxlan => sockopt::omit_checksum(&socket, address.ip())?,
         }
         if address.is_ipv6() {
             socket.set_only_v6(true)?;
@@ -260,7 +265,8 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Receives pending messages without waiting, each into a buffer of its own. Returns their number.
+    /// Receives pending messages without waiting, each into a buffer of its own. Returns their
+    /// number.
     pub(crate) fn receive(
         &self,
         buffers: &mut [IoSliceMut<'_>],
@@ -270,7 +276,7 @@ impl Socket {
     }
 }
 
-impl AsFd for Socket {
+impl AsFd for FamilySocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -278,7 +284,7 @@ impl AsFd for Socket {
 
 /// Control messages of `sendmmsg`, laid out as `CMSG_NXTHDR` expects them.
 #[repr(C)]
-struct Controls {
+struct ControlMessages {
     segment: libc::cmsghdr,
     /// Length of the segments, and padding.
     size: [u16; 4],
@@ -291,10 +297,10 @@ struct Controls {
 }
 
 // The layout of `CMSG_SPACE`.
-const _: () = assert!(size_of::<Controls>() == 88 && align_of::<Controls>() == 8);
+const _: () = assert!(size_of::<ControlMessages>() == 88 && align_of::<ControlMessages>() == 8);
 
-impl Controls {
-    fn new(message: &Message<'_>) -> Self {
+impl ControlMessages {
+    fn new(message: &UdpMessage<'_>) -> Self {
         let mut pktinfo = [0; 24];
         match (message.remote, message.local) {
             (SocketAddr::V4(_), IpAddr::V4(local)) => {
@@ -349,26 +355,29 @@ fn control_header(level: libc::c_int, kind: libc::c_int, len: usize) -> libc::cm
 }
 
 /// Sends messages of one address family.
-fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> {
+fn send_many(socket: &RawSocket, messages: &[UdpMessage<'_>]) -> io::Result<usize> {
     let count = messages.len().min(MAX_MESSAGES);
     let mut headers = [const { MaybeUninit::<libc::mmsghdr>::zeroed() }; MAX_MESSAGES];
     let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; MAX_MESSAGES];
-    let mut addresses = [const { MaybeUninit::<(SockAddr, Controls)>::uninit() }; MAX_MESSAGES];
+    let mut addresses =
+        [const { MaybeUninit::<(SockAddr, ControlMessages)>::uninit() }; MAX_MESSAGES];
 
     let slots = headers.iter_mut().zip(&mut vectors).zip(&mut addresses);
     for (message, ((header, vector), address)) in messages.iter().zip(slots) {
-        let (address, controls) = address.write((message.remote.into(), Controls::new(message)));
+        let (address, controls) =
+            address.write((message.remote.into(), ControlMessages::new(message)));
         // SAFETY: zero is a valid value for each field: integers and pointers.
         let header = &mut unsafe { header.assume_init_mut() }.msg_hdr;
         header.msg_name = address.as_ptr().cast_mut().cast();
         header.msg_namelen = address.len();
 
-        // A single packet without a class gets the source address only, which the kernel reads without allocating memory.
-        let source = std::mem::offset_of!(Controls, source);
+        // A single packet without a class gets the source address only, which the kernel reads
+        // without allocating memory.
+        let source = std::mem::offset_of!(ControlMessages, source);
         let skipped = match (message.segment, message.class) {
             (Some(_), _) => 0,
             (None, 0) => source,
-            (None, _) => std::mem::offset_of!(Controls, class),
+            (None, _) => std::mem::offset_of!(ControlMessages, class),
         };
 
         // `CMSG_SPACE` of the source address.
@@ -385,8 +394,8 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
         header.msg_iovlen = 1;
     }
 
-    // SAFETY: the first `count` headers are initialised, and point to data that outlives the call. The kernel
-    // only reads the messages.
+    // SAFETY: the first `count` headers are initialised, and point to data that outlives the call.
+    // The kernel only reads the messages.
     let sent = unsafe {
         libc::sendmmsg(
             socket.as_raw_fd(),
@@ -416,7 +425,8 @@ pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
     sockopt::set_df(&socket, remote.ip(), true)?;
 
     if !local.is_unspecified() {
-        // The source address is built from `remote` to keep its scope ID, which a link-local address needs.
+        // The source address is built from `remote` to keep its scope ID, which a link-local
+        // address needs.
         let mut from = weave_types::socket_address::with_port(remote, 0);
         from.set_ip(local);
         socket.bind(&from.into())?;
@@ -432,16 +442,16 @@ pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
 
 /// Time limit of [`wait`], as `poll` takes it.
 #[derive(Clone, Copy)]
-pub(crate) enum Timeout {
+pub(crate) enum WaitTimeout {
     Immediate = 0,
     Never = -1,
 }
 
-/// Waits until a descriptor is readable or closed, or a signal arrives. Returns which descriptors are ready. An entry
-/// that is `None` is never ready.
+/// Waits until a descriptor is readable or closed, or a signal arrives. Returns which descriptors
+/// are ready. An entry that is `None` is never ready.
 pub(crate) fn wait<const N: usize>(
     on: [Option<BorrowedFd<'_>>; N],
-    timeout: Timeout,
+    timeout: WaitTimeout,
 ) -> io::Result<[bool; N]> {
     let mut polled = on.map(|fd| libc::pollfd {
         // The kernel ignores negative descriptors.

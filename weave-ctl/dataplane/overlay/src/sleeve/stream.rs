@@ -5,7 +5,8 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-/// Number of waiting bytes from which packets are dropped, so that containers' TCP slows down and delays stay short.
+/// Number of waiting bytes from which packets are dropped, so that containers' TCP slows down and
+/// delays stay short.
 const CAPACITY: usize = 128 << 10;
 /// The same for probes. It is higher, so that a busy stream does not seem to have failed.
 const PROBE_CAPACITY: usize = 2 * CAPACITY;
@@ -18,7 +19,8 @@ pub struct StreamQueue {
 }
 
 impl StreamQueue {
-    /// Appends packets of at most 65,535 bytes. Returns `false`, and drops them, if the queue is full.
+    /// Appends packets of at most 65,535 bytes. Returns `false`, and drops them, if the queue is
+    /// full.
     pub(crate) fn push<'a>(&self, packets: impl Iterator<Item = &'a [u8]>) -> bool {
         self.push_below(CAPACITY, packets)
     }

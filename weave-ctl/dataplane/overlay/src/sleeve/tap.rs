@@ -1,5 +1,6 @@
-//! TAP interface between the bridge and sleeve's worker threads: several queues, with segmentation and checksum
-//! offload in both directions (Linux: Documentation/networking/tuntap.rst, netdevice(7)).
+//! TAP interface between the bridge and sleeve's worker threads: several queues, with segmentation
+//! and checksum offload in both directions (Linux: Documentation/networking/tuntap.rst,
+//! netdevice(7)).
 
 use std::fs::{self, File};
 use std::io::{self, IoSlice, Read as _, Write as _};
@@ -32,7 +33,8 @@ impl Tap {
     /// Creates the interface in the current network namespace, brings it up, and opens its queues.
     pub(crate) fn open(name: &str, queues: usize) -> io::Result<Vec<Self>> {
         if !Path::new(DEVICE).exists() {
-            // Containers often lack the file, although they may use the device. `open_queue` reports a failure.
+            // Containers often lack the file, although they may use the device. `open_queue`
+            // reports a failure.
             let _ = fs::create_dir_all("/dev/net");
             let _ = mknod(
                 DEVICE,
@@ -46,8 +48,8 @@ impl Tap {
             .map(|_| open_queue(name))
             .collect::<io::Result<_>>()?;
 
-        // Mode 1 gives the TAP no link-local address, so the kernel sends no IPv6 announcements through it. The file
-        // does not exist if the kernel has no IPv6.
+        // Mode 1 gives the TAP no link-local address, so the kernel sends no IPv6 announcements
+        // through it. The file does not exist if the kernel has no IPv6.
         let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/addr_gen_mode"), "1");
         let socket = UnixDatagram::unbound()?;
         configure(&socket, libc::SIOCSIFMTU, name, Argument { ifru_mtu: MTU })?;
@@ -135,7 +137,8 @@ fn configure(
         *to = byte as libc::c_char;
     }
 
-    // SAFETY: the descriptor is open, and the kernel accesses no more than the `ifreq`, which outlives the call.
+    // SAFETY: the descriptor is open, and the kernel accesses no more than the `ifreq`, which
+    // outlives the call.
     nix::Error::result(unsafe { libc::ioctl(file.as_fd().as_raw_fd(), request, &raw mut ifreq) })?;
     Ok(())
 }

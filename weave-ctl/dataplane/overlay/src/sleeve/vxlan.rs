@@ -1,6 +1,7 @@
-//! VXLAN packets written in userspace, for frames relayed from sleeve to the fast path (wire.md 8.1, 8.4).
-//! Each packet is a message of its own, because the kernel segments only packets with a UDP checksum. Frames for an ESP
-//! tunnel with a slot go through the VXLAN device instead, which gives them the source port that selects the tunnel.
+//! VXLAN packets written in userspace, for frames relayed from sleeve to the fast path (wire.md
+//! 8.1, 8.4). Each packet is a message of its own, because the kernel segments only packets with a
+//! UDP checksum. Frames for an ESP tunnel with a slot go through the VXLAN device instead, which
+//! gives them the source port that selects the tunnel.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,13 +9,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use socket2::Socket;
-use weave_common::esp::Trailer;
+use weave_common::esp::EspFrameTrailer;
 use weave_common::{MAX_PEERS, NextHop as KernelHop, host_ip};
 use weave_linux::arp::packet_address;
 
 use super::NextHop;
 use super::shared::ThreadContext;
-use super::socket::{MAX_MESSAGES, Message};
+use super::socket::{MAX_MESSAGES, UdpMessage};
 use crate::fastdp::datapath::vxlan_name;
 use crate::fastdp::sender::packet_socket;
 
@@ -29,7 +30,7 @@ pub(crate) struct VxlanOut {
     buffer: Vec<u8>,
     packets: Vec<(SocketAddr, IpAddr, u8, Range<usize>)>,
     /// Frames for tunnels with a slot.
-    tunnelled: Vec<(Trailer, Range<usize>)>,
+    tunnelled: Vec<(EspFrameTrailer, Range<usize>)>,
     /// Packet socket for these, once there have been any.
     device: Option<Socket>,
 }
@@ -47,8 +48,8 @@ impl VxlanOut {
         }
     }
 
-    /// Reserves space for a frame of `len` bytes. Returns `None` if the next hop is not [`NextHop::Vxlan`],
-    /// or if the frame is too long.
+    /// Reserves space for a frame of `len` bytes. Returns `None` if the next hop is not
+    /// [`NextHop::Vxlan`], or if the frame is too long.
     pub(crate) fn reserve_frame(
         &mut self,
         next_hop: NextHop,
@@ -91,7 +92,7 @@ impl VxlanOut {
 
             self.buffer.resize(start + len, 0);
             self.tunnelled.push((
-                Trailer {
+                EspFrameTrailer {
                     hop,
                     macs: [0; 12],
                     vni,
@@ -128,7 +129,7 @@ impl VxlanOut {
         let messages: Vec<_> = self
             .packets
             .iter()
-            .map(|(remote, local, class, range)| Message {
+            .map(|(remote, local, class, range)| UdpMessage {
                 remote: *remote,
                 local: *local,
                 contents: self.buffer.get(range.clone()).unwrap_or_default(),
@@ -169,7 +170,8 @@ impl VxlanOut {
             return Ok(());
         };
 
-        // All such tunnels use this host's own port. The device gets another index when it is repaired.
+        // All such tunnels use this host's own port. The device gets another index when it is
+        // repaired.
         let ifindex = nix::net::if_::if_nametoindex(vxlan_name(first.hop.port).as_str())?;
         let address = packet_address(ifindex, 0)?;
         let socket = match &mut self.device {
@@ -192,14 +194,15 @@ impl VxlanOut {
     }
 }
 
-/// Returns a frame in the format that the VXLAN device's program expects. Returns `None` if the program would mistake the frame for a heartbeat, and so obey a next hop in its payload.
-fn with_trailer(frame: &[u8], trailer: Trailer) -> Option<Vec<u8>> {
+/// Returns a frame in the format that the VXLAN device's program expects. Returns `None` if the
+/// program would mistake the frame for a heartbeat, and so obey a next hop in its payload.
+fn with_trailer(frame: &[u8], trailer: EspFrameTrailer) -> Option<Vec<u8>> {
     let (macs, rest) = frame.split_first_chunk::<12>()?;
     if *rest.first_chunk::<2>()? == [0; 2] {
         return None;
     }
 
-    let trailer = Trailer {
+    let trailer = EspFrameTrailer {
         macs: *macs,
         ..trailer
     };
@@ -212,7 +215,7 @@ mod tests {
 
     #[test]
     fn no_frame_passes_for_a_heartbeat_of_the_daemon() {
-        let trailer = Trailer {
+        let trailer = EspFrameTrailer {
             hop: KernelHop::default(),
             macs: [0; 12],
             vni: 1,

@@ -1,5 +1,5 @@
-//! Loop of a worker thread. One thread serves both directions: the TAP returns a flow's replies on the queue that has
-//! delivered its requests, so acknowledgements wake no second thread.
+//! Loop of a worker thread. One thread serves both directions: the TAP returns a flow's replies on
+//! the queue that has delivered its requests, so acknowledgements wake no second thread.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -7,15 +7,17 @@ use std::time::{Duration, Instant};
 
 use weave_types::Now;
 
-use super::incoming::{Incoming, RECEIVE_BUFFER_LEN};
-use super::outgoing::{Outgoing, READ_BUFFER_LEN};
-use super::shared::Sockets;
-use super::socket::{Socket, Timeout, wait};
+use super::incoming::{IncomingHalf, RECEIVE_BUFFER_LEN};
+use super::outgoing::{OutgoingHalf, READ_BUFFER_LEN};
+use super::shared::WorkerSockets;
+use super::socket::{FamilySocket, WaitTimeout, wait};
 use super::tap::Tap;
 
-/// Time for which a thread polls after a packet, as waking it costs more than handling the next one.
+/// Time for which a thread polls after a packet, as waking it costs more than handling the next
+/// one.
 const POLL_TIME: Duration = Duration::from_micros(60);
-/// Delay which shows that another task has had the core for a time slice. A sleeping thread would have preempted it.
+/// Delay which shows that another task has had the core for a time slice. A sleeping thread would
+/// have preempted it.
 const CONTENDED: Duration = Duration::from_millis(1);
 /// Pause of polling after such a delay, as a multiple of the delay.
 const PAUSE_FACTOR: u32 = 100;
@@ -25,14 +27,14 @@ const MAX_MISSES: u32 = 8;
 
 /// Decides when busy polling is worthwhile.
 #[derive(Default)]
-struct Backoff {
+struct PollBackoff {
     misses: u32,
     /// Number of waits that are still to go without polling.
     skips: u32,
     paused_until: Now,
 }
 
-impl Backoff {
+impl PollBackoff {
     /// Counts a wait, and returns whether it begins with polling.
     fn begin_wait(&mut self, now: Now) -> bool {
         let polls = self.skips == 0 && now >= self.paused_until;
@@ -46,7 +48,8 @@ impl Backoff {
 
     fn on_miss(&mut self) {
         self.misses = (self.misses + 1).min(MAX_MISSES);
-        // The first two misses cause no back-off, because a local reply may be quick even if the remote one is not.
+        // The first two misses cause no back-off, because a local reply may be quick even if the
+        // remote one is not.
         self.skips = 2u32.pow(self.misses) / 8;
     }
 
@@ -57,9 +60,10 @@ impl Backoff {
 
 /// Waits for descriptors, by polling at first.
 struct Poller {
-    backoff: Backoff,
+    backoff: PollBackoff,
     start: Instant,
-    /// With one core, or the quota of one, polling would take its time from the sender of the next packet.
+    /// With one core, or the quota of one, polling would take its time from the sender of the next
+    /// packet.
     has_several_cores: bool,
 }
 
@@ -67,10 +71,10 @@ impl Poller {
     fn wait<const N: usize>(&mut self, on: [Option<BorrowedFd<'_>>; N]) -> io::Result<[bool; N]> {
         let began = self.start.elapsed();
         if !self.has_several_cores || !self.backoff.begin_wait(began) {
-            return wait(on, Timeout::Never);
+            return wait(on, WaitTimeout::Never);
         }
 
-        let ready = wait(on, Timeout::Immediate)?;
+        let ready = wait(on, WaitTimeout::Immediate)?;
         if ready.contains(&true) {
             return Ok(ready);
         }
@@ -83,14 +87,14 @@ impl Poller {
                 self.backoff.on_contention(now, waited);
             }
 
-            let ready = wait(on, Timeout::Immediate)?;
+            let ready = wait(on, WaitTimeout::Immediate)?;
             if ready.contains(&true) {
                 self.backoff.on_hit();
                 return Ok(ready);
             }
             if waited >= POLL_TIME {
                 self.backoff.on_miss();
-                return wait(on, Timeout::Never);
+                return wait(on, WaitTimeout::Never);
             }
         }
     }
@@ -103,9 +107,9 @@ impl Poller {
 /// Returns an error if the TAP has been removed.
 pub(crate) fn run(
     tap: &Tap,
-    sockets: &Sockets,
-    mut outgoing: Outgoing,
-    mut incoming: Incoming,
+    sockets: &WorkerSockets,
+    mut outgoing: OutgoingHalf,
+    mut incoming: IncomingHalf,
     stop: BorrowedFd<'_>,
 ) -> io::Result<()> {
     let mut frame = vec![0; READ_BUFFER_LEN];
@@ -114,11 +118,11 @@ pub(crate) fn run(
     let [df, df6] = sockets.df.both();
     let [fragmenting, fragmenting6] = sockets.fragmenting.both();
     let sockets = [df, df6, fragmenting, fragmenting6];
-    let [a, b, c, d] = sockets.map(|socket| socket.map(Socket::as_fd));
+    let [a, b, c, d] = sockets.map(|socket| socket.map(FamilySocket::as_fd));
     let descriptors = [Some(stop), Some(tap.as_fd()), a, b, c, d];
 
     let mut poller = Poller {
-        backoff: Backoff::default(),
+        backoff: PollBackoff::default(),
         start: Instant::now(),
         has_several_cores: std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 1),
     };
@@ -146,7 +150,7 @@ mod tests {
 
     #[test]
     fn fruitless_polling_becomes_rare_until_it_pays_again() {
-        let mut backoff = Backoff::default();
+        let mut backoff = PollBackoff::default();
         let mut waits = 0;
         for _ in 0..100 {
             backoff.on_miss();
@@ -162,7 +166,7 @@ mod tests {
 
     #[test]
     fn polling_pauses_while_other_tasks_need_the_core() {
-        let mut backoff = Backoff::default();
+        let mut backoff = PollBackoff::default();
         backoff.on_contention(Now::ZERO, Duration::from_millis(4));
         backoff.on_hit();
         assert!(!backoff.begin_wait(Duration::from_millis(399)));

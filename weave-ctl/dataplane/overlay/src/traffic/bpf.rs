@@ -8,10 +8,11 @@ use aya::maps::{Array, MapData, PerCpuArray};
 use weave_common::{MAX_PEERS, NeighbourTraffic};
 use weave_paths::{TrafficSample, TrafficSource};
 
-use super::{Meter, Wakeups};
+use super::{TrafficMeter, Wakeups};
 use crate::fastdp::maps::{MapsError, failed, open, sum_traffic};
 
-/// Handles of the maps with the counters. The reader of the event ring buffer passes the wake-ups on.
+/// Handles of the maps with the counters. The reader of the event ring buffer passes the wake-ups
+/// on.
 pub struct BpfMeter {
     flags: Array<MapData, u32>,
     totals: PerCpuArray<MapData, NeighbourTraffic>,
@@ -21,7 +22,8 @@ pub struct BpfMeter {
 }
 
 impl BpfMeter {
-    /// Opens the pinned maps. `inherited` are the short IDs that have had traffic under an earlier daemon.
+    /// Opens the pinned maps. `inherited` are the short IDs that have had traffic under an earlier
+    /// daemon.
     ///
     /// # Errors
     /// If a pin is missing, or the kernel refuses access to a map.
@@ -50,7 +52,7 @@ impl BpfMeter {
     }
 }
 
-impl Meter for BpfMeter {
+impl TrafficMeter for BpfMeter {
     fn wakeups(&self) -> Arc<Wakeups> {
         Arc::clone(&self.wakeups)
     }

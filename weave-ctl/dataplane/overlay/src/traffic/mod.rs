@@ -1,9 +1,10 @@
 //! Samples of the traffic with each peer, from which path selection decides when to probe.
 //!
-//! A source is *asleep*, and costs nothing, until a frame is sent to it. It is then *awake* and read at each interval, until
-//! nothing has been sent for some seconds.
+//! A source is *asleep*, and costs nothing, until a frame is sent to it. It is then *awake* and
+//! read at each interval, until nothing has been sent for some seconds.
 //!
-//! Invariant: a sample has only frames that were received in its own interval, as they count as evidence of life.
+//! Invariant: a sample has only frames that were received in its own interval, as they count as
+//! evidence of life.
 
 pub mod bpf;
 pub(crate) mod tally;
@@ -15,12 +16,13 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use weave_paths::{SAMPLE_INTERVAL, TrafficSample, TrafficSource};
 
-/// Number of intervals without a sent frame after which a source sleeps. Counters do not tell when a frame has arrived, so
-/// the replies to sparse traffic, such as one ping a second, show only if the source stays awake in between.
+/// Number of intervals without a sent frame after which a source sleeps. Counters do not tell when
+/// a frame has arrived, so the replies to sparse traffic, such as one ping a second, show only if
+/// the source stays awake in between.
 const QUIET_INTERVALS: u8 = 15;
 
 /// Counters of one data path. No method waits for netlink or for another task.
-pub trait Meter: Send {
+pub trait TrafficMeter: Send {
     /// Returns where the data path announces the first frame to a source.
     fn wakeups(&self) -> Arc<Wakeups>;
 
@@ -55,22 +57,22 @@ impl Wakeups {
 }
 
 /// State of a source that is awake.
-struct Awake {
+struct AwakeSource {
     /// Frames until the source woke, of which the sent ones belong to its first sample.
     earlier: Option<TrafficSample>,
     quiet_intervals: u8,
 }
 
-/// Turns the counters of a [`Meter`] into samples.
-pub struct Sampler {
-    meter: Box<dyn Meter>,
-    awake: BTreeMap<TrafficSource, Awake>,
+/// Turns the counters of a [`TrafficMeter`] into samples.
+pub struct TrafficSampler {
+    meter: Box<dyn TrafficMeter>,
+    awake: BTreeMap<TrafficSource, AwakeSource>,
 }
 
-impl Sampler {
+impl TrafficSampler {
     /// Creates a sampler whose sources are all asleep.
     #[must_use]
-    pub fn new(meter: Box<dyn Meter>) -> Self {
+    pub fn new(meter: Box<dyn TrafficMeter>) -> Self {
         Self {
             meter,
             awake: BTreeMap::new(),
@@ -86,7 +88,8 @@ impl Sampler {
             tokio::select! {
                 () = wakeups.added.notified() => {
                     if self.awake.is_empty() {
-                        // Periodic requests then fall in the middle of an interval, together with their replies.
+                        // Periodic requests then fall in the middle of an interval, together with
+                        // their replies.
                         due = Instant::now() + SAMPLE_INTERVAL / 2;
                     }
                     self.wake();
@@ -111,7 +114,7 @@ impl Sampler {
             let earlier = self.meter.take(source);
             self.awake.insert(
                 source,
-                Awake {
+                AwakeSource {
                     earlier,
                     quiet_intervals: 0,
                 },
@@ -158,7 +161,7 @@ mod tests {
     use super::*;
 
     /// Returns sent packets, sent bytes and received packets of the next interval.
-    fn interval(sampler: &mut Sampler) -> Option<[u64; 3]> {
+    fn interval(sampler: &mut TrafficSampler) -> Option<[u64; 3]> {
         sampler.wake();
         let sample = sampler.end_interval().pop()?;
         Some([
@@ -172,7 +175,7 @@ mod tests {
     fn samples_have_all_sent_frames_but_only_recently_received_ones() {
         let tallies = Arc::new(Tallies::default());
         let tally = tallies.add(TrafficSource::Kernel(ShortId::default()));
-        let mut sampler = Sampler::new(Box::new(tallies));
+        let mut sampler = TrafficSampler::new(Box::new(tallies));
         for _ in 0..2 {
             tally.count_received(7);
             assert_eq!(interval(&mut sampler), None);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use weave_paths::{TrafficSample, TrafficSource};
 
-use super::{Meter, Wakeups};
+use super::{TrafficMeter, Wakeups};
 
 /// Frames of one source that the sampler has not taken yet.
 #[derive(Debug)]
@@ -23,7 +23,8 @@ pub(crate) struct Tally {
 impl Tally {
     pub(crate) fn count_sent(&self, packets: u64, bytes: u64) {
         self.sent_bytes.fetch_add(bytes, Relaxed);
-        // The sampler clears the flag and then reads the count, so one of the two sees the other's change.
+        // The sampler clears the flag and then reads the count, so one of the two sees the other's
+        // change.
         self.sent_packets.fetch_add(packets, SeqCst);
         if !self.is_awake() {
             self.is_awake.store(true, SeqCst);
@@ -78,7 +79,7 @@ impl Tallies {
     }
 }
 
-impl Meter for Arc<Tallies> {
+impl TrafficMeter for Arc<Tallies> {
     fn wakeups(&self) -> Arc<Wakeups> {
         Arc::clone(&self.wakeups)
     }

@@ -1,4 +1,5 @@
-//! Tests of the allowed addresses in a cluster with host keys. Sleeve's threads apply the same rules.
+//! Tests of the allowed addresses in a cluster with host keys. Sleeve's threads apply the same
+//! rules.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -86,13 +87,13 @@ fn arp(dst: [u8; 6], src: [u8; 6], sender: &str, target: &str) -> Vec<u8> {
 }
 
 /// Host with keys, and with a container at `VETH` that has [`OURS`].
-struct Host {
+struct KeyedHost {
     fixture: Fixture,
     datapath: Datapath,
-    tables: Tables,
+    tables: ForwardingTables,
 }
 
-impl Host {
+impl KeyedHost {
     fn new(test: &str) -> Self {
         let mut fixture = on_one_cpu(test);
         fixture.tc("weave_port", &arp(BROADCAST, LOCAL_MAC, OURS, OURS));
@@ -105,13 +106,13 @@ impl Host {
         };
         flood.hops[0] = OTHER_ID as u16;
 
-        let sender = |short_id| Sender {
+        let sender = |short_id| VxlanSender {
             short_id,
             mark: 0,
             ifindex: LO,
         };
         let senders = [(THEIR_IP, THEIR_ID), (OTHER_IP, OTHER_ID)];
-        let tables = Tables {
+        let tables = ForwardingTables {
             peers: fixture.maps.peers().unwrap(),
             floods: [(OUR_ID, flood), (THEIR_ID, flood)].into(),
             senders: senders.map(|(ip, id)| (ipv4_mapped(ip), sender(id))).into(),
@@ -119,7 +120,7 @@ impl Host {
             short_ids: [OUR_ID, THEIR_ID, OTHER_ID]
                 .map(|id| (name(id), id as u16))
                 .into(),
-            ..Tables::default()
+            ..ForwardingTables::default()
         };
 
         let datapath = Self::start(&fixture, &tables);
@@ -131,7 +132,7 @@ impl Host {
     }
 
     /// Does what a starting daemon does.
-    fn start(fixture: &Fixture, tables: &Tables) -> Datapath {
+    fn start(fixture: &Fixture, tables: &ForwardingTables) -> Datapath {
         let mut datapath =
             Datapath::load(&fixture.dir.0, XdpPolicy::Off, loader::HostNat::Off, 1024).unwrap();
         datapath.set_allowed(Some(Arc::new(addresses()))).unwrap();
@@ -139,7 +140,8 @@ impl Host {
         datapath
     }
 
-    /// Returns whether a frame of the peer `src` is delivered if it arrives in the ESP tunnel of the peer `from`.
+    /// Returns whether a frame of the peer `src` is delivered if it arrives in the ESP tunnel of
+    /// the peer `from`.
     fn receives(&mut self, from: u32, src: u32, frame: &[u8]) -> bool {
         let packet = vxlan(label(from as u16), [0; 4], OUR_ID, src, 64, frame);
         self.fixture.decrypted(&packet).0 != DROP
@@ -261,7 +263,7 @@ fn sources() -> Vec<(&'static str, Vec<u8>, &'static [u32])> {
 #[test]
 #[ignore = "needs root"]
 fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
-    let mut host = Host::new("allowed-sources");
+    let mut host = KeyedHost::new("allowed-sources");
     for (what, frame, peers) in sources() {
         for (peer, ip) in [(THEIR_ID, THEIR_IP), (OTHER_ID, OTHER_IP)] {
             let is_allowed = peers.contains(&peer);
@@ -330,7 +332,7 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
 #[test]
 #[ignore = "needs root"]
 fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
-    let mut host = Host::new("allowed-routes");
+    let mut host = KeyedHost::new("allowed-routes");
     // A stolen MAC address diverts nothing.
     assert!(host.receives(
         OTHER_ID,
@@ -395,11 +397,12 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
     let of_network = packet(BROADCAST, LOCAL_MAC, "10.32.0.200", "10.47.255.255");
     assert_eq!(host.counted_for(&of_network), ["flood", "flood_hidden"]);
 
-    // A new daemon keeps the addresses of the hosts that it has not heard of, until their short IDs go to others.
+    // A new daemon keeps the addresses of the hosts that it has not heard of, until their short IDs
+    // go to others.
     host.tables
         .short_ids
         .retain(|_, id| u32::from(*id) == OUR_ID);
-    host.datapath = Host::start(&host.fixture, &host.tables);
+    host.datapath = KeyedHost::start(&host.fixture, &host.tables);
     assert_eq!(host.peer_for(REMOTE_MAC, OTHERS), Some(OTHER_ID));
 
     host.tables.short_ids.insert(name(9), OTHER_ID as u16);
@@ -411,7 +414,7 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
 #[test]
 #[ignore = "needs root"]
 fn arp_and_neighbour_discovery_count_only_from_their_origin() {
-    let mut host = Host::new("allowed-relayed");
+    let mut host = KeyedHost::new("allowed-relayed");
     host.tables.shares_tree = true;
     host.datapath.apply(&host.tables).unwrap();
 
@@ -462,7 +465,7 @@ fn the_grant_of_a_router_opens_no_network_outside_its_scope() {
     const BEHIND: &str = "192.0.2.1";
     const FOREIGN: &str = "10.32.0.200";
 
-    let mut host = Host::new("allowed-scope");
+    let mut host = KeyedHost::new("allowed-scope");
     let mut allowed = addresses();
     let routers = [THEIR_ID, OTHER_ID].map(|id| (name(id), "192.0.2.0/24".parse().unwrap()));
     allowed.grants.extend(routers);

@@ -1,4 +1,5 @@
-//! Packets from ESP tunnels with a slot, on their way from the xfrm device through the program of the VXLAN device.
+//! Packets from ESP tunnels with a slot, on their way from the xfrm device through the program of
+//! the VXLAN device.
 
 use weave_common::esp::label;
 use weave_overlay::fastdp::attach::Hook;
@@ -46,7 +47,8 @@ fn decrypted_packets_belong_to_the_peer_of_their_tunnel() {
     let frame = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 100, true);
     let packet = |from, src, inner: &[u8]| vxlan(from, [0; 4], OUR_ID, src, 64, inner);
 
-    // The frame counts for the tunnel's peer, whichever source it names. A heartbeat does not count.
+    // The frame counts for the tunnel's peer, whichever source it names. A heartbeat does not
+    // count.
     assert_eq!(
         fixture.decrypted(&packet(theirs, OTHER_ID, &frame)),
         (REDIRECT, frame.clone())

@@ -1,4 +1,5 @@
-//! Tests that the flow cache changes no result: not for similar packets, and not after a change of the maps.
+//! Tests that the flow cache changes no result: not for similar packets, and not after a change of
+//! the maps.
 
 use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use weave_overlay::fastdp::attach::Hook;
@@ -10,7 +11,8 @@ const UNDERLAY: &str = "weave_underlay";
 
 type Change = fn(&mut Fixture);
 
-/// Pins this thread to its CPU and returns a fixture. Each CPU has its own flow cache, and a test must stay with one.
+/// Pins this thread to its CPU and returns a fixture. Each CPU has its own flow cache, and a test
+/// must stay with one.
 pub(crate) fn on_one_cpu(test: &str) -> Fixture {
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu().unwrap()).unwrap();
@@ -29,8 +31,8 @@ impl Fixture {
         self.set_remote_mac(REMOTE_MAC, THEIR_ID);
     }
 
-    /// Creates the two containers, and passes a packet to the program twice, which fills the cache and then uses it.
-    /// Returns the verdict and the resulting packet.
+    /// Creates the two containers, and passes a packet to the program twice, which fills the cache
+    /// and then uses it. Returns the verdict and the resulting packet.
     fn cache(&mut self, program: &str, packet: &[u8]) -> (u32, Vec<u8>) {
         self.two_containers(&["10.32.0.1", "fd00::1"]);
         let result = self.tc(program, packet);
@@ -98,7 +100,8 @@ fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
             fixture.cache(program, packet);
             let cached = fixture.tc(program, &other);
 
-            // Frames from an unknown MAC address bypass the cache, so this gives the uncached result.
+            // Frames from an unknown MAC address bypass the cache, so this gives the uncached
+            // result.
             fixture.maps.set_mac(MacKey::new(source), None).unwrap();
             assert_eq!(cached, fixture.tc(program, &other), "{program}, bit {bit}");
         }
@@ -158,7 +161,7 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
     let senders = peers.iter().map(|(&short_id, hop)| {
         (
             hop.remote_ip,
-            Sender {
+            VxlanSender {
                 ifindex: 1,
                 short_id,
                 mark: 0,

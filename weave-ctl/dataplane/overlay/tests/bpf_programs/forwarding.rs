@@ -321,7 +321,7 @@ fn no_program_bypasses_ipsec() {
     );
 
     fixture.maps.sync_peers(&clear).unwrap();
-    let sender = |short_id| Sender {
+    let sender = |short_id| VxlanSender {
         ifindex: 1,
         short_id,
         mark: weave_common::DECRYPTED_MARK,

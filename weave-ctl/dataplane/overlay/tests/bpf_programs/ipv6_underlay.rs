@@ -18,7 +18,8 @@ const fn ip(host: u16) -> Ipv6 {
     ipv6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host).octets())
 }
 
-/// Returns programs and maps of a host with IPv4 and IPv6, one neighbour with IPv4, and two with IPv6.
+/// Returns programs and maps of a host with IPv4 and IPv6, one neighbour with IPv4, and two with
+/// IPv6.
 fn ipv6_fixture(test: &str) -> Fixture {
     let mut fixture = Fixture::new(test);
     let mut config = fixture.maps.config().unwrap();
@@ -49,7 +50,7 @@ fn ipv6_fixture(test: &str) -> Fixture {
     let senders = peers.iter().map(|(id, hop)| {
         (
             hop.remote_ip,
-            Sender {
+            VxlanSender {
                 ifindex: 1,
                 short_id: *id,
                 mark: 0,
@@ -200,7 +201,8 @@ fn packets_for_other_peers_are_relayed() {
         XDP_DROP
     );
 
-    // A packet for an IPv4 neighbour is left to the host's VXLAN device, which replaces the outer headers.
+    // A packet for an IPv4 neighbour is left to the host's VXLAN device, which replaces the outer
+    // headers.
     let before = fixture.maps.counters().unwrap();
     let packet = vxlan(THEIR_IP, IPV4_PEER, THEIR_ID, 64, &frame);
     assert_eq!(fixture.xdp(&packet).0, XDP_PASS);

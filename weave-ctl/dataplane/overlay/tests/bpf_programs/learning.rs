@@ -60,8 +60,8 @@ fn a_peer_cannot_take_over_the_address_of_a_local_container() {
         );
     }
 
-    // An address seen behind the container's interface, other than the interface's own, may move (wire.md
-    // 12.8).
+    // An address seen behind the container's interface, other than the interface's own, may move
+    // (wire.md 12.8).
     let behind = [2, 0, 0, 0, 0, 9];
     fixture.set_local_mac(behind, LO);
     let packet = vxlan(

@@ -1,13 +1,14 @@
-//! Tests of the isolation of named networks. No port has source validation, which isolation must not need.
+//! Tests of the isolation of named networks. No port has source validation, which isolation must
+//! not need.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use weave_common::{Ipv6, Owner};
+use weave_common::{AddressOwnerEntry, Ipv6};
 use weave_overlay::fastdp::networks::{memberships, subnets};
-use weave_overlay::fastdp::table::Hash;
+use weave_overlay::fastdp::table::BpfHashMap;
 use weave_types::ipv6_range::Ipv6Range;
-use weave_types::network::{Entry, Holder, Network, Networks, State};
+use weave_types::network::{Network, NetworkEntry, NetworkHolder, NetworkStanding, Networks};
 
 use super::flow_cache::on_one_cpu;
 use super::spoof::{arp_frame, behind_options, icmpv6, ipv6_with};
@@ -21,9 +22,10 @@ const BLOCKED: &str = "10.40.8.1";
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 40, 0, 254);
 const GATEWAY_MAC: [u8; 6] = [0x02, 0x77, 10, 40, 0, 0];
 
-/// Returns a network of this host. Its name decides whether it is internal, and whether it has a gateway.
-fn network_entry(name: &str, subnet: &str, state: State) -> Entry {
-    Entry {
+/// Returns a network of this host. Its name decides whether it is internal, and whether it has a
+/// gateway.
+fn network_entry(name: &str, subnet: &str, state: NetworkStanding) -> NetworkEntry {
+    NetworkEntry {
         network: Network {
             name: name.parse().unwrap(),
             subnet: subnet.parse().unwrap(),
@@ -33,7 +35,7 @@ fn network_entry(name: &str, subnet: &str, state: State) -> Entry {
         state,
         created: 0,
         users: Vec::new(),
-        local: BTreeSet::from([Holder::User]),
+        local: BTreeSet::from([NetworkHolder::User]),
     }
 }
 
@@ -41,9 +43,9 @@ impl Fixture {
     /// Creates the networks, and gives a port these addresses.
     fn join(&mut self, port: u32, addresses: &[&str]) {
         let entries = vec![
-            network_entry("shop", "10.40.0.0/22", State::Active),
-            network_entry("internal", "10.40.4.0/22", State::Active),
-            network_entry("blocked", "10.40.8.0/22", State::Blocked),
+            network_entry("shop", "10.40.0.0/22", NetworkStanding::Active),
+            network_entry("internal", "10.40.4.0/22", NetworkStanding::Active),
+            network_entry("blocked", "10.40.8.0/22", NetworkStanding::Blocked),
         ];
         let range = "10.32.0.0/12".parse().unwrap();
         let networks = Networks::new(None, Ipv6Range::new(range, "fd00::/64").ok(), entries);
@@ -175,7 +177,8 @@ fn reports_reach_only_the_daemon_and_foreign_addresses_are_not_learnt() {
     assert_eq!(passed[..6], [0; 6]);
     assert_eq!(fixture.counted_since(&before), [("network_filtered", 1)]);
 
-    let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
+    let owners: BpfHashMap<Ipv6, AddressOwnerEntry> =
+        BpfHashMap::open(&fixture.dir.0, "OWNERS").unwrap();
     for (target, learnt) in [("fd00::1", 0), ("fd00::8:1", 1)] {
         fixture.tc(
             "weave_port",

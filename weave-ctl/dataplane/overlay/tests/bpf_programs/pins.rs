@@ -19,7 +19,7 @@ fn pinned_maps_with_another_layout_are_not_reused() {
 
     let fresh = loader::load(&dir, loader::HostNat::Off, 1024).unwrap();
     assert!(!fresh.adopted);
-    Maps::open(&dir).unwrap().peers().unwrap();
+    FastPathMaps::open(&dir).unwrap().peers().unwrap();
 }
 
 #[test]
@@ -28,7 +28,7 @@ fn maps_get_another_size_without_losing_their_entries() {
     let fixture = Fixture::new("resize");
     let dir = &fixture.dir.0;
     let key = |number: u8| MacKey::new([2, 0, 0, 0, 9, number]);
-    let mut maps = Maps::open(dir).unwrap();
+    let mut maps = FastPathMaps::open(dir).unwrap();
     for number in 0..100 {
         let entry = MacEntry {
             flags: if number == 77 { MacEntry::LOCAL } else { 0 },
@@ -46,7 +46,7 @@ fn maps_get_another_size_without_losing_their_entries() {
                 .adopted
         );
 
-        let maps = Maps::open(dir).unwrap();
+        let maps = FastPathMaps::open(dir).unwrap();
         let usage = maps.usage().unwrap();
         let resized = usage.iter().filter(|map| map.capacity == 2 * containers);
         assert_eq!(

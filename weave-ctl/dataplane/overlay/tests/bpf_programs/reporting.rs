@@ -2,7 +2,7 @@
 
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::loader::HostNat;
-use weave_overlay::traffic::Meter as _;
+use weave_overlay::traffic::TrafficMeter as _;
 use weave_overlay::traffic::bpf::BpfMeter;
 use weave_paths::TrafficSource;
 use weave_types::name::ShortId;
@@ -97,7 +97,8 @@ fn packets_and_bytes_are_counted_by_neighbour() {
         "received"
     );
 
-    // A packet relayed from one neighbour to the other counts for both, independently of its origin.
+    // A packet relayed from one neighbour to the other counts for both, independently of its
+    // origin.
     let packet = vxlan(THEIR_IP, OUR_IP, OTHER_ID, 0x555, 64, &inner);
     assert_eq!(fixture.tc("weave_underlay", &packet).0, REDIRECT);
     assert_eq!(fixture.xdp(&packet).0, XDP_TX);
@@ -138,16 +139,17 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     let theirs = traffic([11, 490, 9, 570]);
     assert_eq!(both(&fixture), [theirs, other]);
 
-    // The counters outlive the daemon, and are reset when the neighbour is removed or has a new short ID.
+    // The counters outlive the daemon, and are reset when the neighbour is removed or has a new
+    // short ID.
     let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off, HostNat::Off, 1024).unwrap();
     let both =
         |datapath: &Datapath| [THEIR_ID, OTHER_ID].map(|id| datapath.traffic(id as u16).unwrap());
     assert_eq!(both(&datapath), [theirs, other]);
 
     peers.remove(&OTHER_ID);
-    let mut tables = Tables {
+    let mut tables = ForwardingTables {
         peers,
-        ..Tables::default()
+        ..ForwardingTables::default()
     };
     datapath.apply(&tables).unwrap();
     assert_eq!(both(&datapath), [theirs, none], "reset after the removal");
@@ -188,7 +190,7 @@ fn packets_skip_the_stack_only_at_the_interface_of_their_sender() {
     );
 
     for ifindex in [LO, LO + 1, 0] {
-        let sender = Sender {
+        let sender = VxlanSender {
             short_id: THEIR_ID,
             mark: 0,
             ifindex,

@@ -1,7 +1,7 @@
 //! Tests of address resolution: ARP and IPv6 neighbour discovery.
 
-use weave_common::{Ipv6, Owner, ipv4_mapped, ipv6};
-use weave_overlay::fastdp::table::Hash;
+use weave_common::{AddressOwnerEntry, Ipv6, ipv4_mapped, ipv6};
+use weave_overlay::fastdp::table::BpfHashMap;
 
 use super::spoof::{arp_frame, icmpv6, ipv6_with};
 use super::*;
@@ -28,7 +28,7 @@ fn discovery(kind: u8, src: [u8; 6], source: &str, dst: [u8; 6], target: &str) -
 
 /// Treatment of a request by the program of a container's port.
 #[derive(Debug, PartialEq)]
-enum Treatment {
+enum RequestTreatment {
     /// Passed on to the bridge.
     Flooded,
     /// Sent to the owner of the address only.
@@ -63,7 +63,8 @@ fn questions_for_a_known_address_are_not_flooded() {
     let broadcast = [0xff; 6];
     fixture.set_local_mac(LOCAL_MAC, LO);
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
-    let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
+    let owners: BpfHashMap<Ipv6, AddressOwnerEntry> =
+        BpfHashMap::open(&fixture.dir.0, "OWNERS").unwrap();
 
     let own = [10, 32, 0, 1];
     let own_ipv6 = "fd00::1";
@@ -101,24 +102,24 @@ fn questions_for_a_known_address_are_not_flooded() {
 
             if counted.contains(&(answered, 1)) {
                 assert_eq!(out, reply(frame), "{answered}");
-                return Treatment::Answered;
+                return RequestTreatment::Answered;
             }
 
             if counted.contains(&(to_owner, 1)) {
-                // The frame is at the end of the output: an IPv6 packet already has its VXLAN header, while ARP gets it
-                // later from the VXLAN device.
+                // The frame is at the end of the output: an IPv6 packet already has its VXLAN
+                // header, while ARP gets it later from the VXLAN device.
                 let inner = &out[out.len() - frame.len()..];
                 assert_eq!(inner, [&REMOTE_MAC, &frame[6..]].concat(), "{to_owner}");
-                return Treatment::ToOwner;
+                return RequestTreatment::ToOwner;
             }
 
             assert_eq!((verdict, &out), (OK, frame), "{to_owner}");
-            Treatment::Flooded
+            RequestTreatment::Flooded
         };
 
         let receive_from_owner = |fixture: &mut Fixture| {
-            // The answer is left to the VXLAN device, which this test does not have. The program of a port learns the
-            // owner in the same way, so it is run instead.
+            // The answer is left to the VXLAN device, which this test does not have. The program of
+            // a port learns the owner in the same way, so it is run instead.
             let packet = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &answer);
             assert_eq!(
                 fixture.tc("weave_underlay", &packet).0,
@@ -132,7 +133,7 @@ fn questions_for_a_known_address_are_not_flooded() {
         // The owner of the address is not known yet.
         assert_eq!(
             handle(&mut fixture, &request),
-            Treatment::Flooded,
+            RequestTreatment::Flooded,
             "{to_owner}"
         );
 
@@ -150,35 +151,35 @@ fn questions_for_a_known_address_are_not_flooded() {
         for frame in &for_all {
             assert_eq!(
                 handle(&mut fixture, frame),
-                Treatment::Flooded,
+                RequestTreatment::Flooded,
                 "{to_owner}: a message for everybody"
             );
         }
 
         assert_eq!(
             handle(&mut fixture, &request),
-            Treatment::Answered,
+            RequestTreatment::Answered,
             "{to_owner}"
         );
 
         // The answer may be outdated, so the owner itself is asked next, and then everybody.
         assert_eq!(
             handle(&mut fixture, &request),
-            Treatment::ToOwner,
+            RequestTreatment::ToOwner,
             "{to_owner}"
         );
         assert_ne!(owner().asked_ns, 0);
 
         assert_eq!(
             handle(&mut fixture, &request),
-            Treatment::Flooded,
+            RequestTreatment::Flooded,
             "{to_owner}"
         );
 
         receive_from_owner(&mut fixture);
         assert_eq!(
             handle(&mut fixture, &request),
-            Treatment::Answered,
+            RequestTreatment::Answered,
             "{to_owner}"
         );
 
@@ -187,21 +188,21 @@ fn questions_for_a_known_address_are_not_flooded() {
         fixture.maps.set_mac(MacKey::new(REMOTE_MAC), None).unwrap();
         assert_eq!(
             handle(&mut fixture, &request),
-            Treatment::Flooded,
+            RequestTreatment::Flooded,
             "{to_owner}"
         );
 
         fixture.set_remote_mac(REMOTE_MAC, 0x999);
         assert_eq!(
             handle(&mut fixture, &request),
-            Treatment::Flooded,
+            RequestTreatment::Flooded,
             "{to_owner}"
         );
 
         fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
         assert_eq!(
             handle(&mut fixture, &request),
-            Treatment::Answered,
+            RequestTreatment::Answered,
             "{to_owner}"
         );
     }
@@ -211,7 +212,8 @@ fn questions_for_a_known_address_are_not_flooded() {
 #[ignore = "needs root"]
 fn an_address_that_moves_has_a_new_owner_at_once() {
     let mut fixture = Fixture::new("resolve-moved");
-    let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
+    let owners: BpfHashMap<Ipv6, AddressOwnerEntry> =
+        BpfHashMap::open(&fixture.dir.0, "OWNERS").unwrap();
     for mac in [LOCAL_MAC, [2, 0, 0, 0, 0, 9]] {
         fixture.tc("weave_port", &arp(1, mac, TARGET.0, [0xff; 6], TARGET.0));
         fixture.tc(

@@ -77,8 +77,8 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         ),
     ];
 
-    // Receivers also accept packets behind VLAN tags. The kernel has removed one more tag before the program
-    // runs.
+    // Receivers also accept packets behind VLAN tags. The kernel has removed one more tag before
+    // the program runs.
     let own = ipv4_frame([0xff; 6], LOCAL_MAC, 60, true);
     let own_arp = arp_frame(LOCAL_MAC, LOCAL_MAC, ours);
     let spoofed_arp = arp_frame(LOCAL_MAC, LOCAL_MAC, [10, 32, 0, 2]);
@@ -134,8 +134,8 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             Some("drop_spoofed_ip"),
         ),
         ("a fragment", fragment, Some("drop_spoofed_ip")),
-        // Newer kernels run no program on a truncated IPv4 header directly behind the Ethernet header: see
-        // the end-to-end tests.
+        // Newer kernels run no program on a truncated IPv4 header directly behind the Ethernet
+        // header: see the end-to-end tests.
         (
             "ARP without its sender",
             own_arp[..14 + 17].to_vec(),
@@ -174,7 +174,8 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         "the address of a dropped frame must not be learnt"
     );
 
-    // Containers with further networks, one without IPv4 addresses, and one without source validation.
+    // Containers with further networks, one without IPv4 addresses, and one without source
+    // validation.
     for (source, passes) in [
         (Some(source(&[], "0.0.0.0/0")), true),
         (Some(source(&[], "10.32.0.2/31")), true),
@@ -204,7 +205,8 @@ pub(crate) fn ipv6_with(source: &str, next: u8, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Returns an ICMPv6 message about an address, with the option that says the MAC address of its owner.
+/// Returns an ICMPv6 message about an address, with the option that says the MAC address of its
+/// owner.
 pub(crate) fn icmpv6(kind: u8, target: &str, mac: [u8; 6]) -> Vec<u8> {
     let mut message = vec![kind, 0, 0, 0, 0x20, 0, 0, 0];
     message.extend(target.parse::<Ipv6Addr>().unwrap().octets());
@@ -235,7 +237,8 @@ fn fragment(next: u8, offset: u16, is_last: bool, rest: &[u8]) -> Vec<u8> {
     [&[next, 0, high, low, 0, 0, 0, 7], rest].concat()
 }
 
-/// Returns a frame from `source` in which `rest`, of the type `next`, follows this number of extension headers.
+/// Returns a frame from `source` in which `rest`, of the type `next`, follows this number of
+/// extension headers.
 fn behind_headers(source: &str, next: u8, headers: usize, rest: &[u8]) -> Vec<u8> {
     let mut packet = behind_options(next, rest);
     for _ in 1..headers {
@@ -276,7 +279,8 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         FRAGMENT,
         &fragment(OPTIONS, 0, false, &behind_options(ICMPV6, &echo)),
     );
-    // The packet ends before the echo request, which is only padding: the next fragment continues there.
+    // The packet ends before the echo request, which is only padding: the next fragment continues
+    // there.
     cut_short[14 + 5] = 16;
 
     let table: Vec<(&str, Vec<u8>, Option<&str>)> = vec![
@@ -467,8 +471,8 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         }
     }
 
-    // Even a container that may use any address must not send router advertisements. Only a container without source
-    // validation may.
+    // Even a container that may use any address must not send router advertisements. Only a
+    // container without source validation may.
     let without = |given: &[&str]| {
         let given = given.iter().map(|ip| ip.parse().unwrap()).collect();
         Some(datapath::source(

@@ -9,7 +9,7 @@ use weave_linux::named_bridge::rules;
 use weave_types::address::IpNetwork;
 
 use crate::Repairs;
-use crate::handle::Shared;
+use crate::handle::SharedHost;
 
 /// The table, and the subnets that it is made from.
 pub(crate) struct GatewayRules {
@@ -42,7 +42,7 @@ impl GatewayRules {
     }
 
     /// Writes the table, unless it is known to be current.
-    pub(crate) async fn install(&self, host: &Shared) -> Result<(), NetError> {
+    pub(crate) async fn install(&self, host: &SharedHost) -> Result<(), NetError> {
         let mut table = self.table.lock().await;
         let Some(subnets) = self.subnets.borrow().clone() else {
             return Ok(());
@@ -60,7 +60,7 @@ impl GatewayRules {
     }
 
     /// Writes the table again if another program has changed it.
-    pub(crate) async fn repair(&self, host: &Shared, repairs: &mut Repairs) {
+    pub(crate) async fn repair(&self, host: &SharedHost, repairs: &mut Repairs) {
         if let Some(result) = self.table.lock().await.repair(host.nl.ns()).await {
             repairs.add(
                 "rules",

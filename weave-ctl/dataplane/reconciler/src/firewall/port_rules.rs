@@ -1,5 +1,6 @@
-//! Firewall rules that keep containers and unprivileged users away from the mesh ports. Installed before the ports are
-//! opened, and updated when interfaces change or another program has changed the rules.
+//! Firewall rules that keep containers and unprivileged users away from the mesh ports. Installed
+//! before the ports are opened, and updated when interfaces change or another program has changed
+//! the rules.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -7,9 +8,9 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
 use weave_linux::Netlink;
-use weave_linux::firewall::clear_vxlan::Encrypted;
+use weave_linux::firewall::clear_vxlan::EncryptedVxlan;
 use weave_linux::firewall::managed::ManagedTable;
-use weave_linux::firewall::mesh_ports::{self, Ports};
+use weave_linux::firewall::mesh_ports::{self, MeshPorts};
 use weave_linux::link::Link;
 
 use crate::{Config, Repairs};
@@ -18,13 +19,13 @@ use crate::{Config, Repairs};
 #[derive(Clone)]
 pub(crate) struct PortRules {
     nl: Netlink,
-    ports: Arc<Mutex<Ports>>,
-    installed: Arc<Mutex<Installed>>,
+    ports: Arc<Mutex<MeshPorts>>,
+    installed: Arc<Mutex<InstalledPortRules>>,
     /// Neighbours that use ESP. They are set without waiting for the firewall.
     encrypted: watch::Sender<BTreeSet<SocketAddr>>,
 }
 
-struct Installed {
+struct InstalledPortRules {
     table: ManagedTable,
     /// Whether the failure to install the rules has been logged.
     failure_logged: bool,
@@ -35,19 +36,19 @@ impl PortRules {
     pub(crate) async fn install(nl: &Netlink, config: &Config) -> Self {
         let rules = Self {
             nl: nl.clone(),
-            ports: Arc::new(Mutex::new(Ports {
+            ports: Arc::new(Mutex::new(MeshPorts {
                 mesh: config.options.port,
                 bridge: config.options.weave_bridge.clone(),
                 given: Vec::new(),
                 has_tenants: config.is_kubernetes,
                 behind: config.options.peers_behind.clone(),
                 encrypted: if config.is_encrypted {
-                    Encrypted::outside(config.options.trusted_subnets.clone())
+                    EncryptedVxlan::outside(config.options.trusted_subnets.clone())
                 } else {
                     None
                 },
             })),
-            installed: Arc::new(Mutex::new(Installed {
+            installed: Arc::new(Mutex::new(InstalledPortRules {
                 table: ManagedTable::new(mesh_ports::TABLES),
                 failure_logged: false,
             })),
@@ -58,7 +59,7 @@ impl PortRules {
         rules
     }
 
-    async fn update(&self, ports: &Ports) {
+    async fn update(&self, ports: &MeshPorts) {
         match self.nl.links().await {
             Ok(links) => self.install_for(&links, ports).await,
             Err(error) => {
@@ -67,8 +68,9 @@ impl PortRules {
         }
     }
 
-    /// Sets the neighbours that use ESP. The future installs the rules against their unencrypted VXLAN, or against that of
-    /// the neighbours of a later call, and returns whether they are installed.
+    /// Sets the neighbours that use ESP. The future installs the rules against their unencrypted
+    /// VXLAN, or against that of the neighbours of a later call, and returns whether they are
+    /// installed.
     pub(crate) fn demand_encryption(
         &self,
         neighbours: BTreeSet<SocketAddr>,
@@ -92,14 +94,15 @@ impl PortRules {
         }
     }
 
-    /// Reinstalls the rules if they do not match the interfaces and the given peers, or could not be installed before.
+    /// Reinstalls the rules if they do not match the interfaces and the given peers, or could not
+    /// be installed before.
     pub(crate) async fn adapt(&self, links: &[Link], given: Vec<SocketAddr>) {
         let mut ports = self.ports.lock().await;
         ports.given = given;
         self.install_for(links, &ports).await;
     }
 
-    async fn install_for(&self, links: &[Link], ports: &Ports) {
+    async fn install_for(&self, links: &[Link], ports: &MeshPorts) {
         let script = mesh_ports::script(&self.nl, links, ports).await;
 
         let mut installed = self.installed.lock().await;

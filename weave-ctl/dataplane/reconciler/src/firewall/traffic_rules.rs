@@ -1,14 +1,14 @@
-//! Firewall rules that let container traffic pass the host's firewall. Updated when interfaces or exposed addresses
-//! change, and when another program has changed the firewall.
+//! Firewall rules that let container traffic pass the host's firewall. Updated when interfaces or
+//! exposed addresses change, and when another program has changed the firewall.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use weave_linux::firewall::dns_redirect::DnsRedirect;
-use weave_linux::firewall::iptables::{self, Backends, Chains};
-use weave_linux::firewall::{Traffic, blocking_chains, firewalld};
-use weave_linux::gateway::Subnet;
+use weave_linux::firewall::iptables::{self, Backends, IptablesChains};
+use weave_linux::firewall::{AcceptedTraffic, blocking_chains, firewalld};
+use weave_linux::gateway::GatewaySubnet;
 use weave_linux::link::Link;
 use weave_linux::service::rules::Frontend;
 use weave_linux::{NetError, Netlink};
@@ -20,12 +20,12 @@ use crate::{Config, Repairs};
 pub struct TrafficRules {
     nl: Netlink,
     docker: Arc<str>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<TrafficRulesState>>,
 }
 
-struct State {
-    traffic: Traffic,
-    chains: Chains,
+struct TrafficRulesState {
+    traffic: AcceptedTraffic,
+    chains: IptablesChains,
     dns: DnsRedirect,
     /// Whether the latest update of all rules has failed.
     has_failed: bool,
@@ -35,13 +35,17 @@ struct State {
 
 impl TrafficRules {
     /// Installs the rules, including those for exposed subnets. Errors are only logged.
-    pub(crate) async fn install(nl: &Netlink, config: &Config, subnets: Vec<Subnet>) -> Self {
-        let state = State {
-            traffic: Traffic {
+    pub(crate) async fn install(
+        nl: &Netlink,
+        config: &Config,
+        subnets: Vec<GatewaySubnet>,
+    ) -> Self {
+        let state = TrafficRulesState {
+            traffic: AcceptedTraffic {
                 subnets,
                 ..config.traffic.clone()
             },
-            chains: Chains::default(),
+            chains: IptablesChains::default(),
             dns: DnsRedirect::new(config.dns_redirect),
             has_failed: false,
             failure_logged: false,
@@ -81,7 +85,7 @@ impl TrafficRules {
     ///
     /// # Errors
     /// Fails if the firewall refuses the rules.
-    pub(crate) async fn expose(&self, subnets: Vec<Subnet>) -> Result<(), NetError> {
+    pub(crate) async fn expose(&self, subnets: Vec<GatewaySubnet>) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
         if state.traffic.subnets != subnets {
             state.traffic.subnets = subnets;
@@ -124,7 +128,7 @@ impl TrafficRules {
 /// Log text of a repair.
 const REPAIRED: &str = "the firewall rules that admit container traffic had been changed";
 
-impl State {
+impl TrafficRulesState {
     /// Installs missing rules. Returns whether another program had changed existing ones.
     async fn update(&mut self, nl: &Netlink, backends: Backends) -> Result<bool, NetError> {
         let chains = self

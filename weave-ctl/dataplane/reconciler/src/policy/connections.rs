@@ -1,7 +1,8 @@
-//! Connections that exist when the policy changes: those that it forbids are ended, and those that the BPF programs have
-//! not tracked so far are entered into their tables.
+//! Connections that exist when the policy changes: those that it forbids are ended, and those that
+//! the BPF programs have not tracked so far are entered into their tables.
 //!
-//! Both work from the sockets in each container's namespace. Connection tracking supplies the addresses on the other side of a NAT.
+//! Both work from the sockets in each container's namespace. Connection tracking supplies the
+//! addresses on the other side of a NAT.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,11 +10,11 @@ use std::sync::Arc;
 
 use tokio::task::block_in_place;
 use weave_common::policy::{TCP, UDP};
-use weave_linux::connections::{self, Connection};
-use weave_linux::problems::Feature;
-use weave_linux::service::conntrack::{self, Flow};
+use weave_linux::connections::{self, SocketConnection};
+use weave_linux::problems::ContainerFeature;
+use weave_linux::service::conntrack::{self, TrackedFlow};
 use weave_linux::{Netlink, Netns};
-use weave_overlay::policy::{Enforcer, Names};
+use weave_overlay::policy::{Enforcer, NameMaps};
 use weave_policy::Direction;
 use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Port;
@@ -22,32 +23,33 @@ use weave_policy::world::{LocalPort, World};
 /// Number of sockets above which a change of the rules lists none of a container.
 const MAX_SOCKETS: usize = 1 << 18;
 
-const RESETS: Feature = Feature {
+const RESETS: ContainerFeature = ContainerFeature {
     effect: "connections from before a change of network policy may go on, although it forbids them",
     advice: "restart the container; to reset connections, weave needs a kernel with CONFIG_INET_DIAG_DESTROY",
 };
 
 /// Container of this host, whose sockets can be listed.
-pub(super) struct Container<'a> {
+pub(super) struct PolicedContainer<'a> {
     pub(super) ifindex: u32,
     port: &'a LocalPort,
     ns: Netns,
 }
 
-/// Returns the containers behind the ports with these interface indices. Those that have ended are left out.
+/// Returns the containers behind the ports with these interface indices. Those that have ended are
+/// left out.
 pub(super) async fn containers<'a>(
     nl: &Netlink,
     world: &'a World,
     ports: Vec<u32>,
-) -> Vec<Container<'a>> {
-    let mut namespaces = weave_linux::namespaces::Finder::default();
+) -> Vec<PolicedContainer<'a>> {
+    let mut namespaces = weave_linux::namespaces::NamespaceFinder::default();
     let mut found = Vec::new();
     for ifindex in ports {
         if let Some(port) = world.ports.get(&ifindex)
             && let Some(nsid) = port.netns_id
             && let Some(ns) = namespaces.open(nl, nsid).await
         {
-            found.push(Container { ifindex, port, ns });
+            found.push(PolicedContainer { ifindex, port, ns });
         }
     }
 
@@ -57,8 +59,8 @@ pub(super) async fn containers<'a>(
 /// Returns the flows that connection tracking knows in a namespace, if `is_wanted`.
 async fn flows(
     ns: Option<&Netns>,
-    is_wanted: impl Fn(&Flow) -> bool + Send + 'static,
-) -> Vec<Flow> {
+    is_wanted: impl Fn(&TrackedFlow) -> bool + Send + 'static,
+) -> Vec<TrackedFlow> {
     let Some(ns) = ns else { return Vec::new() };
     let listed = conntrack::list(ns, is_wanted).await;
     if let Err(error) = &listed {
@@ -71,13 +73,14 @@ async fn flows(
 /// Local and remote end of a socket.
 type Ends = (SocketAddr, SocketAddr);
 
-/// Ends of connections on the other side of a translation, by protocol and by the ends that a socket has.
+/// Ends of connections on the other side of a translation, by protocol and by the ends that a
+/// socket has.
 struct Translations(BTreeMap<(u8, Ends), Ends>);
 
 impl Translations {
     async fn of(ns: Option<&Netns>) -> Self {
         let mut all = BTreeMap::new();
-        for flow in flows(ns, Flow::is_translated).await {
+        for flow in flows(ns, TrackedFlow::is_translated).await {
             let frontend = flow.frontend.0;
             let protocol = flow.frontend.1 as u8;
             let to_target = (flow.seen_as, flow.destination);
@@ -89,17 +92,18 @@ impl Translations {
         Self(all)
     }
 
-    fn apply(&self, connection: &Connection) -> Ends {
+    fn apply(&self, connection: &SocketConnection) -> Ends {
         let ends = (connection.local, connection.remote);
         *self.0.get(&(connection.protocol, ends)).unwrap_or(&ends)
     }
 }
 
-/// Enters the TCP connections that containers have accepted, so that they can go on sending under their first egress
-/// rules. At a secondary port, also enters those that they have opened, because a translation may hide their sockets.
-/// `host`: namespace whose connection tracking knows all connections, also those of a pod in a virtual machine.
+/// Enters the TCP connections that containers have accepted, so that they can go on sending under
+/// their first egress rules. At a secondary port, also enters those that they have opened, because
+/// a translation may hide their sockets. `host`: namespace whose connection tracking knows all
+/// connections, also those of a pod in a virtual machine.
 pub(super) async fn track_existing(
-    containers: &[Container<'_>],
+    containers: &[PolicedContainer<'_>],
     host: Option<&Netns>,
     enforcer: &mut Enforcer,
 ) {
@@ -148,10 +152,10 @@ pub(super) async fn track_existing(
     }
 }
 
-/// Ends the connections that the old policy allowed and the new one denies. Their packets could otherwise pass as replies.
-/// `host`: namespace that may translate them.
+/// Ends the connections that the old policy allowed and the new one denies. Their packets could
+/// otherwise pass as replies. `host`: namespace that may translate them.
 pub(super) async fn end_forbidden(
-    containers: &[Container<'_>],
+    containers: &[PolicedContainer<'_>],
     host: Option<&Netns>,
     enforcer: &mut Enforcer,
     worlds: [&Arc<World>; 2],
@@ -167,7 +171,8 @@ pub(super) async fn end_forbidden(
             .end_forbidden(enforcer, worlds, &translations)
             .await;
 
-        // Answers from a Service pass as long as connection tracking has the flow, even if no socket is connected.
+        // Answers from a Service pass as long as connection tracking has the flow, even if no
+        // socket is connected.
         let denies = denies(worlds[1], &enforcer.names, container.ifindex);
         for (&(protocol, ends), &(_, remote)) in &translations.0 {
             if protocol == UDP
@@ -193,10 +198,11 @@ pub(super) async fn end_forbidden(
     }
 }
 
-impl Container<'_> {
-    /// Returns the connections between the addresses of the port and other ends, as its port sees them. A sidecar
-    /// has its sockets behind a translation. Fails if the container has more than `limit` sockets and tracked flows.
-    pub(super) async fn connections(&self, limit: usize) -> std::io::Result<Vec<Connection>> {
+impl PolicedContainer<'_> {
+    /// Returns the connections between the addresses of the port and other ends, as its port sees
+    /// them. A sidecar has its sockets behind a translation. Fails if the container has more than
+    /// `limit` sockets and tracked flows.
+    pub(super) async fn connections(&self, limit: usize) -> std::io::Result<Vec<SocketConnection>> {
         let listed = self.ns.run(move || {
             if connections::count() > limit {
                 return Err(std::io::Error::other(format!(
@@ -239,7 +245,8 @@ impl Container<'_> {
             block_in_place(|| {
                 let [was_denied, is_denied] =
                     worlds.map(|world| denies(world, &enforcer.names, self.ifindex));
-                // A connection that exists although the old rules denied it was opened from the other end.
+                // A connection that exists although the old rules denied it was opened from the
+                // other end.
                 all.retain(move |connection| {
                     let accepted_at = connection.is_accepted.then_some(connection.local.port());
                     let (_, remote) = host.apply(connection);
@@ -273,11 +280,12 @@ impl Container<'_> {
     }
 }
 
-/// Returns a predicate: whether the rules of a port would keep a connection from beginning. It takes the protocol,
-/// the local port if the container has accepted the connection, and the other end.
+/// Returns a predicate: whether the rules of a port would keep a connection from beginning. It
+/// takes the protocol, the local port if the container has accepted the connection, and the other
+/// end.
 fn denies(
     world: &World,
-    names: &Names,
+    names: &NameMaps,
     ifindex: u32,
 ) -> impl Fn(u8, Option<u16>, SocketAddr) -> bool {
     let port = world.ports.get(&ifindex);

@@ -13,11 +13,12 @@ use weave_policy::Direction;
 use weave_policy::workload::{Port, has_ports, protocol_name};
 use weave_types::calendar;
 
-use super::{Kernel, State};
+use super::{EnforcementState, KernelPolicy};
 
 /// Number of lines that are kept for `weave policy watch`.
 const MAX_LINES: usize = 1000;
-/// Maximum number of denials in the log per [`LOG_PERIOD`]. One container gets at most half of what the others leave.
+/// Maximum number of denials in the log per [`LOG_PERIOD`]. One container gets at most half of what
+/// the others leave.
 const MAX_LOGGED: usize = 60;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
@@ -32,7 +33,8 @@ pub(super) struct RecentDenials {
 }
 
 impl RecentDenials {
-    /// Takes room in the log for a denial at the port with this interface index. Returns `false` if the port has had its share.
+    /// Takes room in the log for a denial at the port with this interface index. Returns `false` if
+    /// the port has had its share.
     fn reserve_log_line(&mut self, now: Instant, ifindex: u32) -> bool {
         self.logged.retain(|(at, _)| now < *at + LOG_PERIOD);
 
@@ -50,9 +52,9 @@ impl RecentDenials {
     }
 }
 
-impl Kernel {
-    /// Answers `weave policy watch` with the lines added since `cursor`, which comes from the previous reply. Without a
-    /// cursor, the reply contains only the current cursor.
+impl KernelPolicy {
+    /// Answers `weave policy watch` with the lines added since `cursor`, which comes from the
+    /// previous reply. Without a cursor, the reply contains only the current cursor.
     pub async fn denials_since(&self, cursor: Option<u64>) -> DenialList {
         let mut state = self.state.lock().await;
         state.read_samples();
@@ -111,7 +113,7 @@ impl Kernel {
     }
 }
 
-impl State {
+impl EnforcementState {
     /// Returns the names of a rule and its document, with a number of packets.
     fn rule(&self, number: u32, packets: u64) -> DeniedPackets {
         let name = self.tables.rules.get(&number);

@@ -9,12 +9,13 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use weave_config::POLICY_DIR;
 use weave_config::file::check_trusted;
-use weave_node::Input;
-use weave_node::policy::{Directory, PolicyInput};
+use weave_node::NodeInput;
+use weave_node::policy::{PolicyDirectory, PolicyInput};
 use weave_node_handle::NodeHandle;
 use weave_policy::yaml;
 
-/// Interval at which the directory is listed. Notifications would miss links, mounts, and a directory that appears later.
+/// Interval at which the directory is listed. Notifications would miss links, mounts, and a
+/// directory that appears later.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while the directory does not exist.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
@@ -22,8 +23,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
 
-/// Inode, size and ctime (seconds, nanoseconds) by file name, `None` for an entry that is not a regular file; or the
-/// reason why the directory cannot be listed.
+/// Inode, size and ctime (seconds, nanoseconds) by file name, `None` for an entry that is not a
+/// regular file; or the reason why the directory cannot be listed.
 type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, (io::ErrorKind, String)>;
 
 /// Follows the directory until the task is aborted.
@@ -40,7 +41,7 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
             spawn_blocking(move || changes(&dir, before.as_ref())).await
         {
             published = Some(listing);
-            node.tell(Input::Policy(PolicyInput::Directory(contents)))
+            node.tell(NodeInput::Policy(PolicyInput::Directory(contents)))
                 .await;
         }
 
@@ -56,7 +57,7 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
 }
 
 /// Reads the directory if its listing differs from `before` and has stopped changing.
-fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Directory)> {
+fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, PolicyDirectory)> {
     let listing = list(dir);
     if before == Some(&listing) {
         return None;
@@ -99,7 +100,7 @@ fn list(dir: &Path) -> Listing {
     Ok(files)
 }
 
-fn read(dir: &Path, listing: &Listing) -> Directory {
+fn read(dir: &Path, listing: &Listing) -> PolicyDirectory {
     let mut files = BTreeMap::new();
     let mut owners = BTreeMap::new();
     let mut problems = Vec::new();
@@ -142,7 +143,7 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
         files.insert(name.clone(), documents.ok());
     }
 
-    Directory {
+    PolicyDirectory {
         files: listing.is_ok().then_some(files),
         problems,
         missing,

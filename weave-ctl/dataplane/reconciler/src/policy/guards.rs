@@ -2,23 +2,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_linux::container_guard::{self, Guard};
+use weave_linux::container_guard::{self, ContainerGuard};
 use weave_linux::{NetError, Netlink, namespaces};
-use weave_node::policy::Interfaces;
+use weave_node::policy::ContainerInterfaces;
 use weave_policy::world::World;
 
 /// Guard of one container.
 #[derive(Clone, PartialEq)]
-struct Entry {
-    /// Interface index of a port. It tells the container from an earlier one whose namespace had the same ID.
+struct GuardEntry {
+    /// Interface index of a port. It tells the container from an earlier one whose namespace had
+    /// the same ID.
     port: u32,
-    guard: Guard,
+    guard: ContainerGuard,
 }
 
-impl Entry {
-    /// Returns the guard with the other ends of all filtered ports; `None` if the namespace's ID has passed to another container.
-    /// A snapshot lags behind a starting container, which must not lose its first packets.
-    async fn current_guard(&self, nl: &Netlink, world: &World, nsid: i32) -> Option<Guard> {
+impl GuardEntry {
+    /// Returns the guard with the other ends of all filtered ports; `None` if the namespace's ID
+    /// has passed to another container. A snapshot lags behind a starting container, which must not
+    /// lose its first packets.
+    async fn current_guard(
+        &self,
+        nl: &Netlink,
+        world: &World,
+        nsid: i32,
+    ) -> Option<ContainerGuard> {
         let mut guard = self.guard.clone();
         let mut is_same_container = false;
         for (ifindex, _) in world.ports_beside(self.port) {
@@ -35,9 +42,9 @@ impl Entry {
 
 /// Guards by the ID of their network namespace; `None` for what an earlier daemon may have left.
 #[derive(Default)]
-pub(super) struct Guards(BTreeMap<i32, Option<Entry>>);
+pub(super) struct ContainerGuards(BTreeMap<i32, Option<GuardEntry>>);
 
-impl Guards {
+impl ContainerGuards {
     /// Assumes that all containers have a guard of an earlier daemon.
     pub(super) fn adopt(world: &World) -> Self {
         Self(
@@ -49,16 +56,18 @@ impl Guards {
         )
     }
 
-    /// Follows a snapshot whose ports have their filters. Returns the ports of the sandboxes that lack their guard, with the reason.
+    /// Follows a snapshot whose ports have their filters. Returns the ports of the sandboxes that
+    /// lack their guard, with the reason.
     pub(super) async fn update(
         &mut self,
         nl: &Netlink,
         world: &World,
-        interfaces: &BTreeMap<i32, Interfaces>,
+        interfaces: &BTreeMap<i32, ContainerInterfaces>,
     ) -> BTreeMap<u32, String> {
         let mut failed = BTreeMap::new();
 
-        // A container that has lost all its ports keeps its guard, which closes the interfaces that it gets later.
+        // A container that has lost all its ports keeps its guard, which closes the interfaces that
+        // it gets later.
         let in_use: BTreeSet<_> = world
             .ports
             .values()
@@ -67,7 +76,7 @@ impl Guards {
         self.0.retain(|nsid, _| in_use.contains(nsid));
 
         let changes = self.changes(world, interfaces);
-        let mut containers = namespaces::Finder::default();
+        let mut containers = namespaces::NamespaceFinder::default();
         for (nsid, wanted) in changes {
             let container = containers.open(nl, nsid).await;
             let Some(entry) = wanted else {
@@ -101,8 +110,8 @@ impl Guards {
     fn changes(
         &self,
         world: &World,
-        interfaces: &BTreeMap<i32, Interfaces>,
-    ) -> BTreeMap<i32, Option<Entry>> {
+        interfaces: &BTreeMap<i32, ContainerInterfaces>,
+    ) -> BTreeMap<i32, Option<GuardEntry>> {
         let mut removed: BTreeMap<_, _> = self.0.keys().map(|nsid| (*nsid, None)).collect();
         let mut wanted = BTreeMap::new();
 
@@ -125,14 +134,14 @@ impl Guards {
             if !is_sandbox {
                 open.extend(interfaces.unfiltered.keys());
             }
-            let guard = Guard {
+            let guard = ContainerGuard {
                 interfaces: open,
                 is_sandbox,
                 limits_lookups: world.limits_lookups(ifindex),
             };
             wanted.insert(
                 nsid,
-                Some(Entry {
+                Some(GuardEntry {
                     port: ifindex,
                     guard,
                 }),

@@ -1,22 +1,23 @@
-//! Keeps [`Mark::Restricted`] on the ports to which enforced rules apply. It outlasts a container's weave interface, the daemon's
-//! files and the pins of the maps, so that losing any of these opens no port.
+//! Keeps [`DeviceMark::Restricted`] on the ports to which enforced rules apply. It outlasts a
+//! container's weave interface, the daemon's files and the pins of the maps, so that losing any of
+//! these opens no port.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use weave_common::policy::Settings;
-use weave_linux::marks::Mark;
+use weave_linux::marks::DeviceMark;
 use weave_linux::{NetError, Netlink};
 use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::{Enforcer, pins};
-use weave_policy::compile::Tables;
+use weave_policy::compile::PolicyTables;
 use weave_policy::world::World;
 
 /// Whether each port is known to have the mark, by interface index.
 #[derive(Default)]
-pub(super) struct Marks(BTreeMap<u32, bool>);
+pub(super) struct RestrictedMarks(BTreeMap<u32, bool>);
 
-impl Marks {
+impl RestrictedMarks {
     /// Follows a snapshot. A port with unknown labels keeps what it has.
     pub(super) async fn update(&mut self, nl: &Netlink, world: &World) -> Result<(), NetError> {
         self.0
@@ -31,7 +32,7 @@ impl Marks {
             let Some(link) = nl.link_by_index(ifindex).await? else {
                 continue;
             };
-            match Mark::Restricted.set(nl, &link, is_restricted).await {
+            match DeviceMark::Restricted.set(nl, &link, is_restricted).await {
                 // The container has ended.
                 Err(error) if error.errno() == Some(libc::ENODEV) => {}
                 result => result?,
@@ -43,8 +44,9 @@ impl Marks {
     }
 }
 
-/// Closes all ports until the first snapshot, if some have had rules whose maps are no longer pinned. New programs would
-/// otherwise find empty maps. Must precede the loading of any other program.
+/// Closes all ports until the first snapshot, if some have had rules whose maps are no longer
+/// pinned. New programs would otherwise find empty maps. Must precede the loading of any other
+/// program.
 pub(crate) async fn close_if_rules_are_lost(
     nl: &Netlink,
     bpf_dir: &Path,
@@ -57,7 +59,7 @@ pub(crate) async fn close_if_rules_are_lost(
     let links = nl.links().await?;
     if !links
         .iter()
-        .any(|link| link.marks.contains(&Mark::Restricted))
+        .any(|link| link.marks.contains(&DeviceMark::Restricted))
     {
         return Ok(());
     }
@@ -68,6 +70,6 @@ pub(crate) async fn close_if_rules_are_lost(
     let flags = Settings::ENABLED | Settings::ONLY_LABELS | Settings::CLOSE_UNKNOWN;
     tokio::task::block_in_place(|| {
         let mut enforcer = Enforcer::load(bpf_dir, HostNat::Off, max_flows)?;
-        enforcer.set_rules(&World::default(), &Tables::default(), flags)
+        enforcer.set_rules(&World::default(), &PolicyTables::default(), flags)
     })
 }

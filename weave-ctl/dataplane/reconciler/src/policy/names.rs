@@ -1,30 +1,32 @@
-//! Opens the addresses that WeaveDNS is about to give a container, and closes them when they are no longer needed
-//! (control.md 6.10).
+//! Opens the addresses that WeaveDNS is about to give a container, and closes them when they are no
+//! longer needed (control.md 6.10).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::task::block_in_place;
-use weave_dns_server::egress::Opening;
+use weave_dns_server::egress::EgressOpening;
 use weave_linux::{Netlink, underlay};
-use weave_overlay::policy::{Enforcer, Use};
-use weave_policy::compile::Tables;
-use weave_policy::domains::Resolution;
+use weave_overlay::policy::{Enforcer, UseEvidence};
+use weave_policy::compile::PolicyTables;
+use weave_policy::domains::NameResolution;
 use weave_policy::world::World;
 
-use super::{Kernel, State, connections};
+use super::{EnforcementState, KernelPolicy, connections};
 
-/// Maximum number of a container's sockets that a sweep lists. A container can trigger sweeps as often as it likes, and all others wait for them.
+/// Maximum number of a container's sockets that a sweep lists. A container can trigger sweeps as
+/// often as it likes, and all others wait for them.
 const MAX_SWEPT_SOCKETS: usize = 8192;
 
-/// Removes the outside names that lead to this host or to a neighbour on Docker's bridges. Only the routes tell: one of the type
-/// `local` gives the host addresses that no interface has, and a bridge can have a public subnet.
+/// Removes the outside names that lead to this host or to a neighbour on Docker's bridges. Only the
+/// routes tell: one of the type `local` gives the host addresses that no interface has, and a
+/// bridge can have a public subnet.
 pub async fn without_this_host(
     nl: &Netlink,
     world: &World,
-    resolved: &[Resolution],
-) -> Vec<Resolution> {
+    resolved: &[NameResolution],
+) -> Vec<NameResolution> {
     let bridges: BTreeSet<_> = world
         .ports
         .values()
@@ -48,8 +50,9 @@ pub async fn without_this_host(
     kept
 }
 
-impl Kernel {
-    /// Adds the names by which this host's containers may reach addresses now to a snapshot, for explanations.
+impl KernelPolicy {
+    /// Adds the names by which this host's containers may reach addresses now to a snapshot, for
+    /// explanations.
     pub async fn add_resolutions(&self, world: &mut World) {
         let state = self.state.lock().await;
         let Some(enforcer) = &state.enforcer else {
@@ -66,9 +69,13 @@ impl Kernel {
     }
 }
 
-impl State {
+impl EnforcementState {
     /// Opens the addresses of one answer at all ports of its container.
-    pub(super) async fn open(&mut self, nl: &Netlink, opening: &Opening) -> anyhow::Result<()> {
+    pub(super) async fn open(
+        &mut self,
+        nl: &Netlink,
+        opening: &EgressOpening,
+    ) -> anyhow::Result<()> {
         let own = self
             .world
             .port_of(opening.client)
@@ -105,8 +112,8 @@ impl State {
         }
     }
 
-    /// Tells WeaveDNS the outside names that containers have resolved before this daemon started. Only the kernel has kept them,
-    /// and flows need them too.
+    /// Tells WeaveDNS the outside names that containers have resolved before this daemon started.
+    /// Only the kernel has kept them, and flows need them too.
     pub(super) fn restore_lookups(&self, enforcer: &Enforcer, world: &World) {
         let Some(dns) = &self.dns else { return };
         for (ifindex, port) in &world.ports {
@@ -127,14 +134,14 @@ impl State {
         }
     }
 
-    /// Gives ports with new rules the names that their containers have resolved before, so that connections which the rules
-    /// allow survive the change.
+    /// Gives ports with new rules the names that their containers have resolved before, so that
+    /// connections which the rules allow survive the change.
     pub(super) async fn recall_names(
         &self,
         nl: &Netlink,
         enforcer: &mut Enforcer,
         world: &World,
-        tables: &Tables,
+        tables: &PolicyTables,
     ) -> anyhow::Result<()> {
         let Some(dns) = &self.dns else { return Ok(()) };
 
@@ -155,10 +162,11 @@ impl State {
                 continue;
             }
 
-            let mut resolved = BTreeSet::<Resolution>::new();
+            let mut resolved = BTreeSet::<NameResolution>::new();
             for (other, port) in world.ports_beside(*ifindex) {
                 resolved.extend(enforcer.names.of_port(other));
-                // A sandbox has had its label from the start, and its addresses may have been another container's.
+                // A sandbox has had its label from the start, and its addresses may have been
+                // another container's.
                 if !rules.is_sandbox() {
                     resolved.extend(
                         port.addresses
@@ -191,9 +199,9 @@ impl State {
 async fn open_at(
     nl: &Netlink,
     enforcer: &mut Enforcer,
-    rules: (&World, &Tables),
+    rules: (&World, &PolicyTables),
     ports: &[u32],
-    resolved: &[Resolution],
+    resolved: &[NameResolution],
     ttl: Duration,
 ) -> anyhow::Result<()> {
     let resolved = without_this_host(nl, rules.0, resolved).await;
@@ -206,7 +214,7 @@ async fn open_at(
 async fn sweep(
     nl: &Netlink,
     enforcer: &mut Enforcer,
-    rules: (&World, &Tables),
+    rules: (&World, &PolicyTables),
     ports: Vec<u32>,
 ) -> anyhow::Result<()> {
     let containers = connections::containers(nl, rules.0, ports.clone()).await;
@@ -214,7 +222,7 @@ async fn sweep(
         let flows = block_in_place(|| enforcer.flows.destinations(ifindex));
         let mut used: BTreeMap<_, _> = flows
             .into_iter()
-            .map(|address| (address, Use::Flow))
+            .map(|address| (address, UseEvidence::Flow))
             .collect();
 
         if let Some(container) = containers
@@ -229,7 +237,7 @@ async fn sweep(
             used.extend(
                 sockets
                     .iter()
-                    .map(|socket| (socket.remote.ip(), Use::Socket)),
+                    .map(|socket| (socket.remote.ip(), UseEvidence::Socket)),
             );
         }
 

@@ -1,4 +1,5 @@
-//! Rules of network policy in nftables, for the connections that a host routes, translates or proxies.
+//! Rules of network policy in nftables, for the connections that a host routes, translates or
+//! proxies.
 
 use tokio::task::block_in_place;
 use weave_linux::firewall::managed::ManagedTable;
@@ -32,7 +33,8 @@ impl RoutedRules {
         }
     }
 
-    /// Installs the rules of a snapshot. `bridge` is the name of the weave bridge, and `is_router` says whether the host routes for it.
+    /// Installs the rules of a snapshot. `bridge` is the name of the weave bridge, and `is_router`
+    /// says whether the host routes for it.
     pub(super) async fn apply(
         &mut self,
         ns: &Netns,
@@ -68,7 +70,8 @@ impl RoutedRules {
         self.table.set(ns, script).await.map(drop)
     }
 
-    /// Returns whether another program may have changed the table. The next [`Self::apply`] repairs it.
+    /// Returns whether another program may have changed the table. The next [`Self::apply`] repairs
+    /// it.
     pub(super) async fn was_changed(&mut self, ns: &Netns) -> bool {
         self.table.was_changed(ns).await
     }

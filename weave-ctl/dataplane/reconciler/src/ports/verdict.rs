@@ -4,12 +4,12 @@ use std::fmt;
 
 /// Why weave keeps a port down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reason {
+pub(super) enum ClosedPortReason {
     NoLease,
     NoIsolation,
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for ClosedPortReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoLease => "this host is on hold or has no lease for its address",
@@ -20,17 +20,17 @@ impl fmt::Display for Reason {
 
 /// State that a port has to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum PortVerdict {
     /// Up, and in the bridge.
     Open,
-    Closed(Reason),
+    Closed(ClosedPortReason),
     /// The port stays as it is.
     Leave,
 }
 
 /// Inputs of the verdict. `None` means that the node has not reported the value yet.
 #[derive(Clone, Copy)]
-pub(super) struct Facts {
+pub(super) struct PortFacts {
     pub is_up: bool,
     /// Whether the port waits for its rules. Whoever attaches it then sets it up.
     pub is_admitting: bool,
@@ -38,25 +38,25 @@ pub(super) struct Facts {
     pub lacks_isolation: Option<bool>,
 }
 
-impl Facts {
-    pub fn verdict(self) -> Verdict {
+impl PortFacts {
+    pub fn verdict(self) -> PortVerdict {
         if self.is_admitting {
-            return Verdict::Leave;
+            return PortVerdict::Leave;
         }
 
         for (applies, reason) in [
-            (self.lacks_lease, Reason::NoLease),
-            (self.lacks_isolation, Reason::NoIsolation),
+            (self.lacks_lease, ClosedPortReason::NoLease),
+            (self.lacks_isolation, ClosedPortReason::NoIsolation),
         ] {
             match applies {
-                Some(true) => return Verdict::Closed(reason),
+                Some(true) => return PortVerdict::Closed(reason),
                 // An earlier daemon may have closed it.
-                None if !self.is_up => return Verdict::Leave,
+                None if !self.is_up => return PortVerdict::Leave,
                 Some(false) | None => {}
             }
         }
 
-        Verdict::Open
+        PortVerdict::Open
     }
 }
 
@@ -73,7 +73,7 @@ mod tests {
         {
             let [lacks_lease, lacks_isolation] = both;
             let verdict = |is_up, is_admitting| {
-                Facts {
+                PortFacts {
                     is_up,
                     is_admitting,
                     lacks_lease,
@@ -82,14 +82,14 @@ mod tests {
                 .verdict()
             };
             assert_eq!(
-                verdict(false, false) == Verdict::Open,
+                verdict(false, false) == PortVerdict::Open,
                 both == [Some(false); 2]
             );
             assert_eq!(
-                verdict(true, false) != Verdict::Open,
+                verdict(true, false) != PortVerdict::Open,
                 both.contains(&Some(true))
             );
-            assert_eq!(verdict(false, true), Verdict::Leave);
+            assert_eq!(verdict(false, true), PortVerdict::Leave);
         }
     }
 }

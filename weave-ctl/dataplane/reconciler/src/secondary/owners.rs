@@ -7,14 +7,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use weave_dns_server::client_networks::{SecondaryClient, SecondaryClients};
 use weave_linux::bridge::is_port;
 use weave_linux::gwbridge;
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::link::Link;
 use weave_node::policy::{FreeSources, OtherInterfaces};
 use weave_types::address::{self, IpNetwork};
 use weave_types::sources::Sources;
 
 /// Secondary ports whose addresses are known.
-pub(super) struct Owners<'a>(Vec<OwnedPort<'a>>);
+pub(super) struct PortOwners<'a>(Vec<OwnedPort<'a>>);
 
 /// Secondary port, with the weave ports of its container.
 pub(super) struct OwnedPort<'a> {
@@ -24,10 +24,10 @@ pub(super) struct OwnedPort<'a> {
     /// Whether it is on a network of podman that is not internal.
     is_podman_exit: bool,
     /// Identities of the container's weave ports, by interface index.
-    weave_ports: BTreeMap<u32, Identity>,
+    weave_ports: BTreeMap<u32, PortIdentity>,
 }
 
-impl<'a> Owners<'a> {
+impl<'a> PortOwners<'a> {
     /// `links` are all devices of the host.
     pub(super) fn new(links: &'a [Link], found: &OtherInterfaces) -> Self {
         let weave_ports: Vec<&Link> = links.iter().filter(|link| is_port(&link.name)).collect();
@@ -40,7 +40,8 @@ impl<'a> Owners<'a> {
                 continue;
             };
 
-            // Older engines create all interfaces on the host, so only `primary`, recorded at the container's start, relates them.
+            // Older engines create all interfaces on the host, so only `primary`, recorded at the
+            // container's start, relates them.
             let siblings = weave_ports.iter().filter(|port| {
                 Some(port.index) == secondary.primary
                     || (link.peer_nsid.is_some() && port.peer_nsid == link.peer_nsid)
@@ -63,7 +64,8 @@ impl<'a> Owners<'a> {
         Self(ports)
     }
 
-    /// Returns the addresses from which attached containers may ask WeaveDNS, besides their weave addresses.
+    /// Returns the addresses from which attached containers may ask WeaveDNS, besides their weave
+    /// addresses.
     pub(super) fn dns_clients(&self) -> SecondaryClients {
         let mut clients = SecondaryClients::new();
 
@@ -104,7 +106,8 @@ impl OwnedPort<'_> {
 
     /// Returns the sources that the container may use on this port; `None` for all.
     pub(super) fn allowed_sources(&self, free: &FreeSources) -> Option<Vec<IpNetwork>> {
-        // A reply to a neighbour in another subnet leaves through the default route, with the weave address as its source.
+        // A reply to a neighbour in another subnet leaves through the default route, with the weave
+        // address as its source.
         let own = self.addresses.iter().chain(self.weave_addresses());
         let mut allowed: Vec<IpNetwork> = own.map(|address| (*address).into()).collect();
 
@@ -123,7 +126,8 @@ impl OwnedPort<'_> {
     }
 }
 
-/// Netavark makes a network internal by turning off forwarding on its bridge, which no container can undo.
+/// Netavark makes a network internal by turning off forwarding on its bridge, which no container
+/// can undo.
 fn is_routed_podman_bridge(name: &str) -> bool {
     let is_of_podman = name
         .strip_prefix("podman")

@@ -1,7 +1,8 @@
 //! The ESP tunnels of this host, and how long each has to stay. No I/O.
 //!
-//! A tunnel is *open* until its session ends, and *closed* afterwards, or when adopted from an earlier daemon. A closed
-//! tunnel stays while a next hop uses it. So do the recent tunnels of that peer, which may send on any of them.
+//! A tunnel is *open* until its session ends, and *closed* afterwards, or when adopted from an
+//! earlier daemon. A closed tunnel stays while a next hop uses it. So do the recent tunnels of that
+//! peer, which may send on any of them.
 //!
 //! Invariants: at most one tunnel sends in a slot of an address, and only slot 0 is shared.
 
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use weave_common::esp::SLOTS;
 use weave_common::{NextHop, ip_addr};
-use weave_linux::xfrm::{Direction, Packets, Policy, State};
+use weave_linux::xfrm::{Direction, EspPolicy, EspState, PolicyScope};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_overlay::fastdp::esp::GRACE;
@@ -20,17 +21,18 @@ use weave_paths::esp::TunnelId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-/// Maximum number of closed tunnels of one peer that no next hop uses. A peer decides how often keys are renewed.
+/// Maximum number of closed tunnels of one peer that no next hop uses. A peer decides how often
+/// keys are renewed.
 const MAX_UNUSED: usize = 16;
 
 /// Recipient of a tunnel's events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Owner {
+pub(crate) enum TunnelOwner {
     Weave(TunnelId),
     WeaveNet(ConnId),
 }
 
-impl Owner {
+impl TunnelOwner {
     pub(crate) fn session(self) -> SessionId {
         match self {
             Self::Weave(id) => id.session,
@@ -52,18 +54,18 @@ pub(crate) fn selector_of(hop: &NextHop) -> Selector {
 
 /// Identity of a tunnel's peer, as far as the kernel records it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Peer {
+enum TunnelPeer {
     ShortId(u16),
     Address(IpAddr),
 }
 
 /// The part of a tunnel that ends with its session.
-pub(super) struct Session {
-    pub(super) owner: Owner,
+pub(super) struct TunnelSession {
+    pub(super) owner: TunnelOwner,
     pub(super) peer: PeerName,
     pub(super) secret: SessionKey,
     /// Outbound state, without its SPI.
-    pub(super) outbound: State,
+    pub(super) outbound: EspState,
     /// Whether outbound keys have been given to the kernel.
     pub(super) is_activated: bool,
     /// Whether the owner has been told that the keys are worn.
@@ -73,8 +75,8 @@ pub(super) struct Session {
 pub(super) struct Tunnel {
     pub(super) selector: Selector,
     /// `None` if the tunnel is closed.
-    pub(super) session: Option<Session>,
-    pub(super) states: Vec<State>,
+    pub(super) session: Option<TunnelSession>,
+    pub(super) states: Vec<EspState>,
     /// SPIs by lane, while the tunnel is the one that sends in its slot.
     pub(super) spis: BTreeMap<u16, u32>,
     /// Last time at which a session or a next hop needed the tunnel.
@@ -95,7 +97,7 @@ impl Tunnel {
         }
     }
 
-    pub(super) fn owner(&self) -> Option<Owner> {
+    pub(super) fn owner(&self) -> Option<TunnelOwner> {
         self.session.as_ref().map(|session| session.owner)
     }
 
@@ -110,24 +112,27 @@ impl Tunnel {
     }
 
     /// Returns the policies that the tunnel needs, each with the SPI that it selects, or 0.
-    pub(super) fn policies(&self) -> Vec<(Policy, u32)> {
+    pub(super) fn policies(&self) -> Vec<(EspPolicy, u32)> {
         let (remote, slot) = self.selector;
-        let policy = |remote, packets| Policy { remote, packets };
+        let policy = |remote, packets| EspPolicy { remote, packets };
 
-        let mut policies = vec![(policy(remote, Packets::Stray), 0)];
+        let mut policies = vec![(policy(remote, PolicyScope::Stray), 0)];
         for remote in self.remotes() {
-            policies.push((policy(remote, Packets::In), 0));
+            policies.push((policy(remote, PolicyScope::In), 0));
         }
         for (&lane, &spi) in &self.spis {
-            policies.push((policy(remote, Packets::Out { slot, lane }), spi));
+            policies.push((policy(remote, PolicyScope::Out { slot, lane }), spi));
         }
 
         policies
     }
 
-    fn peer(&self) -> Peer {
+    fn peer(&self) -> TunnelPeer {
         let short_id = self.states.iter().find_map(|state| state.short_id);
-        short_id.map_or(Peer::Address(self.selector.0.ip()), Peer::ShortId)
+        short_id.map_or(
+            TunnelPeer::Address(self.selector.0.ip()),
+            TunnelPeer::ShortId,
+        )
     }
 
     fn is_used(&self, hops: &BTreeSet<Selector>) -> bool {
@@ -135,16 +140,16 @@ impl Tunnel {
     }
 }
 
-pub(super) struct Table {
+pub(super) struct TunnelTable {
     /// Tunnels, oldest first.
     pub(super) tunnels: Vec<Tunnel>,
     /// Slot that was assigned last.
     last_slot: u16,
 }
 
-impl Table {
+impl TunnelTable {
     /// Groups what an earlier daemon has left into closed tunnels.
-    pub(super) fn adopt(states: Vec<State>, policies: Vec<(Policy, u32)>) -> Self {
+    pub(super) fn adopt(states: Vec<EspState>, policies: Vec<(EspPolicy, u32)>) -> Self {
         fn entry(tunnels: &mut BTreeMap<Selector, Tunnel>, selector: Selector) -> &mut Tunnel {
             tunnels
                 .entry(selector)
@@ -158,7 +163,7 @@ impl Table {
                 .push(state);
         }
         for (policy, spi) in policies {
-            if let Packets::Out { slot, lane } = policy.packets {
+            if let PolicyScope::Out { slot, lane } = policy.packets {
                 entry(&mut tunnels, (policy.remote, slot))
                     .spis
                     .insert(lane, spi);
@@ -174,7 +179,8 @@ impl Table {
         }
     }
 
-    /// Returns a slot that no tunnel to `remote` has. Slots are assigned round-robin, so that a stale next hop finds its slot empty rather than reused.
+    /// Returns a slot that no tunnel to `remote` has. Slots are assigned round-robin, so that a
+    /// stale next hop finds its slot empty rather than reused.
     pub(super) fn assign_slot(&mut self, remote: SocketAddr) -> Option<u16> {
         let taken: BTreeSet<u16> = self
             .tunnels
@@ -198,7 +204,7 @@ impl Table {
     }
 
     /// Records that only the tunnel of `owner` sends in a slot.
-    pub(super) fn take_over(&mut self, now: Now, selector: Selector, owner: Owner) {
+    pub(super) fn take_over(&mut self, now: Now, selector: Selector, owner: TunnelOwner) {
         for tunnel in &mut self.tunnels {
             if tunnel.selector == selector
                 && tunnel.owner() != Some(owner)
@@ -212,7 +218,7 @@ impl Table {
 
     pub(super) fn close(&mut self, now: Now, session: SessionId) {
         for tunnel in &mut self.tunnels {
-            if tunnel.owner().map(Owner::session) == Some(session) {
+            if tunnel.owner().map(TunnelOwner::session) == Some(session) {
                 tunnel.session = None;
                 tunnel.closed_at = now;
                 tunnel.needed_at = now;
@@ -222,7 +228,7 @@ impl Table {
 
     /// Removes the closed tunnels that none of `hops` has needed within `grace`.
     pub(super) fn expire(&mut self, now: Now, hops: &BTreeSet<Selector>, grace: Duration) {
-        let retained: BTreeMap<Peer, Now> = self
+        let retained: BTreeMap<TunnelPeer, Now> = self
             .tunnels
             .iter()
             .filter(|tunnel| tunnel.session.is_none() && tunnel.is_used(hops))
@@ -230,9 +236,10 @@ impl Table {
             .rev()
             .collect();
 
-        let mut unused = BTreeMap::<Peer, usize>::new();
+        let mut unused = BTreeMap::<TunnelPeer, usize>::new();
         for mut tunnel in std::mem::take(&mut self.tunnels).into_iter().rev() {
-            // Each renewal uses a closed tunnel for a while, which must not prolong the life of much older keys.
+            // Each renewal uses a closed tunnel for a while, which must not prolong the life of
+            // much older keys.
             let is_retained = retained
                 .get(&tunnel.peer())
                 .is_some_and(|closed_at| *closed_at <= tunnel.closed_at + GRACE);
@@ -263,8 +270,8 @@ mod tests {
     const REMOTE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 6784);
 
     /// Adopts tunnels to one address, given by slot and short ID.
-    fn adopted(tunnels: &[(u16, u16)]) -> Table {
-        let state = |&(slot, short_id): &(u16, u16)| State {
+    fn adopted(tunnels: &[(u16, u16)]) -> TunnelTable {
+        let state = |&(slot, short_id): &(u16, u16)| EspState {
             direction: Direction::In,
             local: Ipv4Addr::LOCALHOST.into(),
             remote: REMOTE,
@@ -274,22 +281,22 @@ mod tests {
             spi: 256,
         };
         let policy = |&(slot, _): &(u16, u16)| {
-            let packets = Packets::Out { slot, lane: 0 };
+            let packets = PolicyScope::Out { slot, lane: 0 };
             (
-                Policy {
+                EspPolicy {
                     remote: REMOTE,
                     packets,
                 },
                 256,
             )
         };
-        Table::adopt(
+        TunnelTable::adopt(
             tunnels.iter().map(state).collect(),
             tunnels.iter().map(policy).collect(),
         )
     }
 
-    fn slots(table: &Table) -> Vec<u16> {
+    fn slots(table: &TunnelTable) -> Vec<u16> {
         table
             .tunnels
             .iter()
@@ -320,7 +327,7 @@ mod tests {
     fn a_next_hop_does_not_retain_a_replaced_tunnel_in_slot_zero() {
         let mut table = adopted(&[(0, 7)]);
         let hops = [(REMOTE, 0)].into();
-        table.take_over(GRACE, (REMOTE, 0), Owner::WeaveNet(ConnId(u64::MIN)));
+        table.take_over(GRACE, (REMOTE, 0), TunnelOwner::WeaveNet(ConnId(u64::MIN)));
         table.expire(GRACE, &hops, GRACE);
         assert_eq!(slots(&table), [0]);
         table.expire(2 * GRACE, &hops, GRACE);

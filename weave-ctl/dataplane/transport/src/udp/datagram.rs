@@ -1,14 +1,16 @@
 //! Encoding of the datagrams of streams (wire.md 14.8).
 
-/// Start of each datagram. No other packet on the port begins this way: as a peer name it would be a multicast address, session IDs have the first bit clear, and the
-/// SPIs of NAT-T begin with twelve set bits.
+/// Start of each datagram. No other packet on the port begins this way: as a peer name it would be
+/// a multicast address, session IDs have the first bit clear, and the SPIs of NAT-T begin with
+/// twelve set bits.
 pub const PREFIX: [u8; 6] = *b"\xf7weave";
-/// Maximum length of a TCP segment with its header, in bytes. Its datagram fits any path that carries IPv6.
+/// Maximum length of a TCP segment with its header, in bytes. Its datagram fits any path that
+/// carries IPv6.
 pub(super) const MAX_SEGMENT: usize = 1176;
 
 /// Content of a datagram, after the prefix and the stream ID.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Body {
+pub(super) enum DatagramBody {
     /// Request for a cookie, padded to the length of the reply.
     Hello,
     Cookie(u64),
@@ -20,7 +22,7 @@ pub(super) enum Body {
     Pong,
 }
 
-impl Body {
+impl DatagramBody {
     pub(super) fn encode(&self, id: u64) -> Vec<u8> {
         let (kind, cookie, segment): (u8, &[u8], &[u8]) = match self {
             Self::Hello => (1, &[0; 8], &[]),
@@ -67,23 +69,23 @@ mod tests {
     use weave_mesh::handshake::DIALECT;
     use weave_testkit::sample::Sample;
 
-    use super::Body;
+    use super::DatagramBody;
 
     #[test]
     fn the_recorded_sample_of_connections_over_udp_is_unchanged() {
         let mut sample = Sample::open(&format!("protocol-{}/udp-connections", DIALECT.1));
         for (name, body) in [
-            ("hello", Body::Hello),
-            ("cookie", Body::Cookie(2)),
-            ("open", Body::Open(2, vec![3, 4])),
-            ("segment", Body::Segment(vec![3, 4])),
-            ("reset", Body::Reset),
-            ("ping", Body::Ping),
-            ("pong", Body::Pong),
+            ("hello", DatagramBody::Hello),
+            ("cookie", DatagramBody::Cookie(2)),
+            ("open", DatagramBody::Open(2, vec![3, 4])),
+            ("segment", DatagramBody::Segment(vec![3, 4])),
+            ("reset", DatagramBody::Reset),
+            ("ping", DatagramBody::Ping),
+            ("pong", DatagramBody::Pong),
         ] {
             let datagram = body.encode(1);
             sample.check_bytes(name, &datagram);
-            assert_eq!(Body::decode(&datagram), Some((1, body)));
+            assert_eq!(DatagramBody::decode(&datagram), Some((1, body)));
         }
     }
 }

@@ -1,9 +1,11 @@
-//! Reliable byte streams in datagrams on sleeve's port, for peers that TCP cannot connect (wire.md 14.8).
+//! Reliable byte streams in datagrams on sleeve's port, for peers that TCP cannot connect (wire.md
+//! 14.8).
 //!
 //! # Invariants
 //! - Nothing is stored for a source address until it has returned a cookie.
 //! - A datagram of no known stream gets at most one reply, which is not longer.
-//! - A stream is known by its remote address and a random ID, so only somebody on its path can disturb it.
+//! - A stream is known by its remote address and a random ID, so only somebody on its path can
+//!   disturb it.
 
 mod datagram;
 mod stream;
@@ -22,13 +24,14 @@ use ring::hmac;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use datagram::Body;
+use datagram::DatagramBody;
 pub use datagram::PREFIX;
 pub use stream::UdpStream;
 
 /// Maximum number of new streams that wait to be accepted.
 const BACKLOG: usize = 256;
-/// Maximum number of datagrams that wait for one stream: a full window, and the acknowledgements of one.
+/// Maximum number of datagrams that wait for one stream: a full window, and the acknowledgements of
+/// one.
 const MAX_QUEUED: usize = 128;
 /// Number of requests for a cookie in one dial.
 const HELLOS: usize = 5;
@@ -42,7 +45,7 @@ const LOW_TTL: u8 = 2;
 pub type SendDatagram = Box<dyn Fn(&[u8], SocketAddr, Option<u8>) + Send + Sync>;
 
 /// Queue of each stream, by remote address and ID.
-type Streams = HashMap<(SocketAddr, u64), mpsc::Sender<Body>>;
+type Streams = HashMap<(SocketAddr, u64), mpsc::Sender<DatagramBody>>;
 
 /// All streams of this host.
 pub struct Endpoint {
@@ -52,16 +55,16 @@ pub struct Endpoint {
     started: Instant,
     dials: AtomicU64,
     streams: Mutex<Streams>,
-    backlog: mpsc::Sender<Incoming>,
+    backlog: mpsc::Sender<IncomingUdpStream>,
 }
 
 /// Stream from a verified address, which has no buffers or task yet. Dropping it resets it.
-pub struct Incoming {
-    registration: Registration,
-    queue: mpsc::Receiver<Body>,
+pub struct IncomingUdpStream {
+    registration: StreamRegistration,
+    queue: mpsc::Receiver<DatagramBody>,
 }
 
-impl Incoming {
+impl IncomingUdpStream {
     /// Returns the address of the remote end.
     #[must_use]
     pub fn remote(&self) -> SocketAddr {
@@ -77,33 +80,36 @@ impl Incoming {
 
 /// Destination of the datagrams of one stream.
 #[derive(Clone)]
-struct Route {
+struct DatagramRoute {
     endpoint: Arc<Endpoint>,
     remote: SocketAddr,
     id: u64,
 }
 
-impl Route {
-    fn send(&self, body: &Body) {
+impl DatagramRoute {
+    fn send(&self, body: &DatagramBody) {
         (self.endpoint.send)(&body.encode(self.id), self.remote, None);
     }
 }
 
 /// Entry in the table of streams. Dropping it resets the stream, and ends its task.
-struct Registration(Route);
+struct StreamRegistration(DatagramRoute);
 
-impl Drop for Registration {
+impl Drop for StreamRegistration {
     fn drop(&mut self) {
         let route = &self.0;
         route.endpoint.streams().remove(&(route.remote, route.id));
-        route.send(&Body::Reset);
+        route.send(&DatagramBody::Reset);
     }
 }
 
 impl Endpoint {
     /// Returns an endpoint, and the streams that other hosts open. `secret` must be random.
     #[must_use]
-    pub fn new(secret: [u8; 32], send: SendDatagram) -> (Arc<Self>, mpsc::Receiver<Incoming>) {
+    pub fn new(
+        secret: [u8; 32],
+        send: SendDatagram,
+    ) -> (Arc<Self>, mpsc::Receiver<IncomingUdpStream>) {
         let (backlog, incoming) = mpsc::channel(BACKLOG);
         let endpoint = Self {
             send,
@@ -125,11 +131,13 @@ impl Endpoint {
         let route = self.route(remote, self.sign(&format!("stream {serial}")));
         let (sender, mut queue) = mpsc::channel(MAX_QUEUED);
         self.streams().insert((remote, route.id), sender);
-        let registration = Registration(route);
+        let registration = StreamRegistration(route);
 
         for _ in 0..HELLOS {
-            registration.0.send(&Body::Hello);
-            if let Ok(Some(Body::Cookie(cookie))) = timeout(HELLO_INTERVAL, queue.recv()).await {
+            registration.0.send(&DatagramBody::Hello);
+            if let Ok(Some(DatagramBody::Cookie(cookie))) =
+                timeout(HELLO_INTERVAL, queue.recv()).await
+            {
                 return Ok(UdpStream::start(registration, queue, Some(cookie)));
             }
         }
@@ -139,20 +147,20 @@ impl Endpoint {
 
     /// Makes this host's NAT accept datagrams from an address, without sending any that far.
     pub fn open_nat(&self, remote: SocketAddr) {
-        (self.send)(&Body::Reset.encode(0), remote, Some(LOW_TTL));
+        (self.send)(&DatagramBody::Reset.encode(0), remote, Some(LOW_TTL));
     }
 
     /// Resets all streams, as the kernel does with the TCP connections of a process that ends.
     pub fn reset_all(self: &Arc<Self>) {
         let streams = std::mem::take(&mut *self.streams());
         for (remote, id) in streams.into_keys() {
-            self.route(remote, id).send(&Body::Reset);
+            self.route(remote, id).send(&DatagramBody::Reset);
         }
     }
 
     /// Handles a datagram without waiting, in any thread.
     pub fn receive(self: &Arc<Self>, from: SocketAddr, datagram: &[u8]) {
-        let Some((id, body)) = Body::decode(datagram) else {
+        let Some((id, body)) = DatagramBody::decode(datagram) else {
             return;
         };
         if let Some(queue) = self.streams().get(&(from, id)) {
@@ -165,13 +173,15 @@ impl Endpoint {
         let period = self.started.elapsed().as_secs() / COOKIE_PERIOD.as_secs();
 
         match body {
-            Body::Hello => route.send(&Body::Cookie(self.cookie(period, from, id))),
-            Body::Open(cookie, _) if self.is_valid_cookie(cookie, period, from, id) => {
+            DatagramBody::Hello => route.send(&DatagramBody::Cookie(self.cookie(period, from, id))),
+            DatagramBody::Open(cookie, _) if self.is_valid_cookie(cookie, period, from, id) => {
                 self.add_incoming(route, body)
             }
-            Body::Open(..) | Body::Segment(_) | Body::Ping => route.send(&Body::Reset),
+            DatagramBody::Open(..) | DatagramBody::Segment(_) | DatagramBody::Ping => {
+                route.send(&DatagramBody::Reset)
+            }
             // Replies get no reply, or two hosts could be made to answer each other for ever.
-            Body::Cookie(_) | Body::Pong | Body::Reset => {}
+            DatagramBody::Cookie(_) | DatagramBody::Pong | DatagramBody::Reset => {}
         }
     }
 
@@ -186,7 +196,7 @@ impl Endpoint {
             || cookie == self.cookie(period.saturating_sub(1), from, id)
     }
 
-    fn add_incoming(&self, route: Route, first: Body) {
+    fn add_incoming(&self, route: DatagramRoute, first: DatagramBody) {
         // If the backlog is full, drop the datagram: the remote retransmits it.
         let Ok(slot) = self.backlog.try_reserve() else {
             return;
@@ -195,16 +205,16 @@ impl Endpoint {
         let (sender, queue) = mpsc::channel(MAX_QUEUED);
         let _ = sender.try_send(first);
         self.streams().insert((route.remote, route.id), sender);
-        let registration = Registration(route);
-        slot.send(Incoming {
+        let registration = StreamRegistration(route);
+        slot.send(IncomingUdpStream {
             registration,
             queue,
         });
     }
 
-    fn route(self: &Arc<Self>, remote: SocketAddr, id: u64) -> Route {
+    fn route(self: &Arc<Self>, remote: SocketAddr, id: u64) -> DatagramRoute {
         let endpoint = Arc::clone(self);
-        Route {
+        DatagramRoute {
             endpoint,
             remote,
             id,

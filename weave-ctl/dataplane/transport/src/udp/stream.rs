@@ -12,9 +12,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::datagram::Body;
+use super::datagram::DatagramBody;
 use super::tcp::Tcp;
-use super::{Registration, Route};
+use super::{DatagramRoute, StreamRegistration};
 
 /// Capacity of the pipe between a stream and its task, in bytes for each direction.
 const PIPE: usize = 8 << 10;
@@ -32,18 +32,18 @@ pub struct UdpStream {
     pipe: DuplexStream,
     /// Reason why the task has ended.
     error: Arc<OnceLock<ErrorKind>>,
-    registration: Registration,
+    registration: StreamRegistration,
 }
 
 impl UdpStream {
     /// Starts the task of a stream. Only the dialling end has a cookie.
     pub(super) fn start(
-        registration: Registration,
-        queue: mpsc::Receiver<Body>,
+        registration: StreamRegistration,
+        queue: mpsc::Receiver<DatagramBody>,
         cookie: Option<u64>,
     ) -> Self {
         let (pipe, mut far_end) = tokio::io::duplex(PIPE);
-        let task = Task {
+        let task = UdpStreamTask {
             route: registration.0.clone(),
             tcp: if cookie.is_some() {
                 Tcp::connect()
@@ -51,7 +51,8 @@ impl UdpStream {
                 Tcp::listen()
             },
             cookie,
-            // If both ends had the same delay, their keepalives would cross, and cost twice as much.
+            // If both ends had the same delay, their keepalives would cross, and cost twice as
+            // much.
             ping_after: if cookie.is_some() {
                 PING_AFTER
             } else {
@@ -119,8 +120,8 @@ impl AsyncWrite for UdpStream {
 }
 
 /// State of the task. Times count from `started`.
-struct Task {
-    route: Route,
+struct UdpStreamTask {
+    route: DatagramRoute,
     tcp: Tcp,
     /// Cookie to present until the remote has sent a segment.
     cookie: Option<u64>,
@@ -132,11 +133,11 @@ struct Task {
     ack_deadline: Option<Duration>,
 }
 
-impl Task {
+impl UdpStreamTask {
     /// Runs until the stream is dropped, is reset or times out.
     async fn run(
         mut self,
-        mut queue: mpsc::Receiver<Body>,
+        mut queue: mpsc::Receiver<DatagramBody>,
         pipe: &mut DuplexStream,
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(pipe);
@@ -167,24 +168,24 @@ impl Task {
                     0 => socket.close(),
                     length => drop(socket.send_slice(&outgoing[..length]).map_err(io::Error::other)?),
                 },
-                body = queue.recv() => self.receive(body.unwrap_or(Body::Reset))?,
+                body = queue.recv() => self.receive(body.unwrap_or(DatagramBody::Reset))?,
                 () = sleep_until(self.started + deadline) => {}
             }
         }
     }
 
-    fn receive(&mut self, body: Body) -> io::Result<()> {
+    fn receive(&mut self, body: DatagramBody) -> io::Result<()> {
         self.heard_at = self.started.elapsed();
         self.pings = 0;
 
         match body {
-            Body::Open(_, segment) | Body::Segment(segment) => {
+            DatagramBody::Open(_, segment) | DatagramBody::Segment(segment) => {
                 self.cookie = None;
                 self.poll(Some(&segment));
             }
-            Body::Reset => return Err(ErrorKind::ConnectionReset.into()),
-            Body::Ping => self.route.send(&Body::Pong),
-            Body::Hello | Body::Cookie(_) | Body::Pong => {}
+            DatagramBody::Reset => return Err(ErrorKind::ConnectionReset.into()),
+            DatagramBody::Ping => self.route.send(&DatagramBody::Pong),
+            DatagramBody::Hello | DatagramBody::Cookie(_) | DatagramBody::Pong => {}
         }
         Ok(())
     }
@@ -194,8 +195,8 @@ impl Task {
         let before = self.tcp.socket().send_queue();
         for segment in self.tcp.poll(now, received) {
             self.route.send(&match self.cookie {
-                Some(cookie) => Body::Open(cookie, segment),
-                None => Body::Segment(segment),
+                Some(cookie) => DatagramBody::Open(cookie, segment),
+                None => DatagramBody::Segment(segment),
             });
         }
 
@@ -210,7 +211,7 @@ impl Task {
         let now = self.started.elapsed();
         if self.ping_at() <= now {
             self.pings += 1;
-            self.route.send(&Body::Ping);
+            self.route.send(&DatagramBody::Ping);
         }
         if self.pings > MAX_PINGS || self.ack_deadline.is_some_and(|at| at <= now) {
             return Err(ErrorKind::TimedOut.into());

@@ -1,4 +1,5 @@
-//! One TCP connection of smoltcp, as a pure state machine that takes and returns segments without IP headers.
+//! One TCP connection of smoltcp, as a pure state machine that takes and returns segments without
+//! IP headers.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -17,7 +18,8 @@ const REMOTE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 const PORT: u16 = 1;
 /// Size of the send buffer and of the receive buffer, in bytes.
 const WINDOW: usize = 65_535;
-/// Speed of smoltcp's clock. It turns the fixed minimum retransmission timeout of 1 s into the 200 ms of Linux.
+/// Speed of smoltcp's clock. It turns the fixed minimum retransmission timeout of 1 s into the 200
+/// ms of Linux.
 const CLOCK_RATE: u32 = 5;
 
 /// TCP connection. Times count from its creation.
@@ -47,7 +49,7 @@ impl Tcp {
 
     fn new() -> Self {
         let config = Config::new(HardwareAddress::Ip);
-        let mut interface = Interface::new(config, &mut Wire::default(), Instant::ZERO);
+        let mut interface = Interface::new(config, &mut SegmentDevice::default(), Instant::ZERO);
         interface.update_ip_addrs(|addresses| addresses.extend([IpCidr::new(LOCAL.into(), 24)]));
 
         let buffer = || SocketBuffer::new(vec![0; WINDOW]);
@@ -70,7 +72,7 @@ impl Tcp {
 
     /// Handles a received segment, if any, and expired timers. Returns the segments to send.
     pub(super) fn poll(&mut self, now: Duration, received: Option<&[u8]>) -> Vec<Vec<u8>> {
-        let mut wire = Wire {
+        let mut wire = SegmentDevice {
             received: received.map(with_ip_header),
             sent: Vec::new(),
         };
@@ -105,20 +107,20 @@ fn with_ip_header(segment: &[u8]) -> Vec<u8> {
 
 /// Network device for one call of smoltcp.
 #[derive(Default)]
-struct Wire {
+struct SegmentDevice {
     received: Option<Vec<u8>>,
     sent: Vec<Vec<u8>>,
 }
 
-struct Received(Vec<u8>);
+struct ReceivedPacket(Vec<u8>);
 
-impl Device for Wire {
-    type RxToken<'a> = Received;
+impl Device for SegmentDevice {
+    type RxToken<'a> = ReceivedPacket;
     type TxToken<'a> = &'a mut Self;
 
-    fn receive(&mut self, _: Instant) -> Option<(Received, &mut Self)> {
+    fn receive(&mut self, _: Instant) -> Option<(ReceivedPacket, &mut Self)> {
         let packet = self.received.take()?;
-        Some((Received(packet), self))
+        Some((ReceivedPacket(packet), self))
     }
 
     fn transmit(&mut self, _: Instant) -> Option<&mut Self> {
@@ -135,13 +137,13 @@ impl Device for Wire {
     }
 }
 
-impl RxToken for Received {
+impl RxToken for ReceivedPacket {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, read: F) -> R {
         read(&self.0)
     }
 }
 
-impl TxToken for &mut Wire {
+impl TxToken for &mut SegmentDevice {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
         let mut packet = vec![0; length];
         let result = write(&mut packet);

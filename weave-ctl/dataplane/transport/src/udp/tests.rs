@@ -8,7 +8,7 @@ use super::*;
 const LATENCY: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
-struct Network {
+struct VirtualNetwork {
     hosts: Mutex<HashMap<SocketAddr, Arc<Endpoint>>>,
     loss_percent: AtomicU64,
     sent: Mutex<Vec<Vec<u8>>>,
@@ -24,9 +24,9 @@ fn noise(seed: usize) -> u64 {
     (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 20
 }
 
-impl Network {
+impl VirtualNetwork {
     /// Starts a host, in place of an earlier one at its address.
-    fn host(self: &Arc<Self>, host: u8) -> (Arc<Endpoint>, mpsc::Receiver<Incoming>) {
+    fn host(self: &Arc<Self>, host: u8) -> (Arc<Endpoint>, mpsc::Receiver<IncomingUdpStream>) {
         let network = Arc::clone(self);
         let (wire, mut in_flight) = mpsc::unbounded_channel();
 
@@ -65,8 +65,8 @@ impl Network {
     }
 }
 
-async fn pair() -> (Arc<Network>, UdpStream, UdpStream) {
-    let network = Arc::<Network>::default();
+async fn pair() -> (Arc<VirtualNetwork>, UdpStream, UdpStream) {
+    let network = Arc::<VirtualNetwork>::default();
     let (dialler, _) = network.host(1);
     let (_, mut incoming) = network.host(2);
 
@@ -178,7 +178,7 @@ async fn an_idle_stream_is_cheap_and_a_dead_one_times_out() {
 #[tokio::test(start_paused = true)]
 async fn spoofed_datagrams_leave_no_state_and_are_not_amplified() {
     let (network, mut dialled, mut accepted) = pair().await;
-    let (id, _) = Body::decode(&network.take_sent()[0]).unwrap();
+    let (id, _) = DatagramBody::decode(&network.take_sent()[0]).unwrap();
     let (victim, mut incoming) = network.host(3);
     let connected = Arc::clone(&network.hosts.lock().unwrap()[&address(2)]);
 
@@ -192,14 +192,15 @@ async fn spoofed_datagrams_leave_no_state_and_are_not_amplified() {
         }
     }
 
-    connected.receive(address(9), &Body::Reset.encode(id));
+    connected.receive(address(9), &DatagramBody::Reset.encode(id));
 
-    victim.receive(address(8), &Body::Hello.encode(5));
-    let Some((_, Body::Cookie(cookie))) = Body::decode(&network.take_sent()[0]) else {
+    victim.receive(address(8), &DatagramBody::Hello.encode(5));
+    let Some((_, DatagramBody::Cookie(cookie))) = DatagramBody::decode(&network.take_sent()[0])
+    else {
         panic!("no cookie");
     };
 
-    let open = Body::Open(cookie, Vec::new()).encode(5);
+    let open = DatagramBody::Open(cookie, Vec::new()).encode(5);
     victim.receive(address(9), &open);
     assert!(victim.streams().is_empty());
     victim.receive(address(8), &open);

@@ -1,8 +1,8 @@
 //! Version 1 of the HTTP API (docs/reference/api.md).
 //!
-//! Each request type implements [`Operation`], which gives its route, who may send it, and the type of its response. The
-//! daemon's router, the client and the OpenAPI description are all derived from that. Responses are data; their `Display`
-//! is the text that the `weave` command prints.
+//! Each request type implements [`Operation`], which gives its route, who may send it, and the type
+//! of its response. The daemon's router, the client and the OpenAPI description are all derived
+//! from that. Responses are data; their `Display` is the text that the `weave` command prints.
 
 pub mod addresses;
 pub mod cluster;

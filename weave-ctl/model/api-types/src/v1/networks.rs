@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_types::address::Cidr;
-use weave_types::network::{DEFAULT, Entry, Holder, NetworkName, User};
+use weave_types::network::{DEFAULT, NetworkEntry, NetworkHolder, NetworkName, NetworkUser};
 
 use super::{Access, Done, Route};
 use crate::network::NetworkState;
@@ -128,8 +128,8 @@ impl NetworkInfo {
     }
 }
 
-impl From<&Entry> for NetworkInfo {
-    fn from(entry: &Entry) -> Self {
+impl From<&NetworkEntry> for NetworkInfo {
+    fn from(entry: &NetworkEntry) -> Self {
         Self {
             name: entry.network.name.to_string(),
             subnet: Some(entry.network.subnet),
@@ -141,15 +141,15 @@ impl From<&Entry> for NetworkInfo {
     }
 }
 
-impl From<&User> for NetworkHost {
-    fn from(user: &User) -> Self {
+impl From<&NetworkUser> for NetworkHost {
+    fn from(user: &NetworkUser) -> Self {
         let mut uses: Vec<_> = user
             .holders
             .iter()
             .map(|holder| match holder {
-                Holder::User => NetworkUse::Created,
-                Holder::Docker(_) => NetworkUse::Docker,
-                Holder::Addresses => NetworkUse::Addresses,
+                NetworkHolder::User => NetworkUse::Created,
+                NetworkHolder::Docker(_) => NetworkUse::Docker,
+                NetworkHolder::Addresses => NetworkUse::Addresses,
             })
             .collect();
         uses.dedup();

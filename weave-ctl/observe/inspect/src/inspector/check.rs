@@ -5,18 +5,18 @@ use std::net::{IpAddr, SocketAddr};
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict, Side};
 use weave_linux::underlay;
 use weave_node::policy::PolicyView;
-use weave_node::{Detail, RequestError};
+use weave_node::{ReportDetail, RequestError};
 
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_policy::{PolicyError, explain};
 use weave_reconciler::policy::without_this_host;
 use weave_types::address::IpNetwork;
-use weave_types::network::{Entry, Networks};
+use weave_types::network::{NetworkEntry, Networks};
 
-use super::lookup::{Refusal, name_rules};
+use super::lookup::{LookupRefusal, name_rules};
 use super::{Inspector, TIMEOUT, defuse};
-use crate::messages::{Outcome, Probe, Request, RunProbe, Test};
+use crate::messages::{InspectRequest, Outcome, Probe, RunProbe, Test};
 
 impl Inspector {
     /// Says whether a connection is allowed, and why.
@@ -55,7 +55,8 @@ impl Inspector {
         Ok(verdict)
     }
 
-    /// Returns the question for the host of the source, if the verdict depends on something that only that host knows.
+    /// Returns the question for the host of the source, if the verdict depends on something that
+    /// only that host knows.
     fn question_for_sender(
         &self,
         view: &PolicyView,
@@ -189,7 +190,7 @@ impl Inspector {
             return Ok(None);
         }
 
-        let report = (self.0.report)(Detail::All).await?;
+        let report = (self.0.report)(ReportDetail::All).await?;
         let found = report
             .router
             .peers
@@ -222,7 +223,7 @@ impl Inspector {
         verdict: &mut ConnectionVerdict,
     ) -> Result<(), RequestError> {
         let request = CheckConnection::new(address.to_string(), target.to_string(), port.into());
-        let question = Request::Probe(
+        let question = InspectRequest::Probe(
             peer.clone(),
             Probe {
                 address,
@@ -260,7 +261,7 @@ impl Inspector {
 }
 
 /// Returns whether a known container has an address on a network.
-fn is_inhabited(entry: &Entry, world: &World) -> bool {
+fn is_inhabited(entry: &NetworkEntry, world: &World) -> bool {
     let subnet = IpNetwork::from(entry.network.subnet);
     world
         .holders
@@ -293,7 +294,7 @@ fn refused(
     source: IpAddr,
     name: &str,
     port: Port,
-    refusal: &Refusal,
+    refusal: &LookupRefusal,
 ) -> ConnectionVerdict {
     let from = world
         .workload(source)

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
 use weave_common::policy::UDP;
-use weave_dns_server::client::Mode;
+use weave_dns_server::client::LookupMode;
 use weave_dns_server::server::PORT as DNS_PORT;
 use weave_linux::Netns;
 use weave_node::RequestError;
-use weave_policy::domains::{NameRules, Resolution};
+use weave_policy::domains::{NameResolution, NameRules};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_policy::{PolicyError, explain, sandbox};
@@ -17,20 +17,20 @@ use weave_types::hostname::Hostname;
 
 use super::Inspector;
 use crate::messages::Found;
-use crate::probe::{self, MAX_ADDRESSES, Resolver};
+use crate::probe::{self, ContainerResolver, MAX_ADDRESSES};
 
 /// Maximum number of [`CheckConnection::names`] that are looked up.
 const MAX_NAMES: usize = 64;
 const OTHER_DNS: &str = "a rule has this name, but the container does not ask WeaveDNS: start it with --net=weave, or with $(weave dns-args)";
 
 /// Result of such a lookup.
-pub(super) struct Lookup {
+pub(super) struct DestinationLookup {
     /// Name as the user has written it, in lower case.
     pub(super) name: String,
     /// Container or addresses to check, or the rule that keeps the source from finding any.
-    pub(super) targets: Result<Vec<String>, Refusal>,
+    pub(super) targets: Result<Vec<String>, LookupRefusal>,
     /// Results that the source's rules have names for.
-    pub(super) resolutions: Vec<Resolution>,
+    pub(super) resolutions: Vec<NameResolution>,
     /// Whether the cluster has the name, but the source's label does not.
     is_withheld: bool,
     /// Reason why a rule for the name has no effect.
@@ -38,12 +38,12 @@ pub(super) struct Lookup {
 }
 
 /// Reason why policy keeps a container from looking a name up, for people.
-pub(super) struct Refusal {
+pub(super) struct LookupRefusal {
     pub(super) reason: String,
     pub(super) advice: Option<String>,
 }
 
-impl Refusal {
+impl LookupRefusal {
     fn by_label(world: &World, source: IpAddr) -> Self {
         Self {
             reason: sandbox::refusal(world.workload(source)),
@@ -52,7 +52,7 @@ impl Refusal {
     }
 }
 
-impl Lookup {
+impl DestinationLookup {
     /// Adds what the verdict on an address does not tell.
     pub(super) fn annotate(&self, verdict: &mut ConnectionVerdict) {
         if let Some(side) = verdict.sides.first_mut().filter(|side| side.denied) {
@@ -84,8 +84,8 @@ fn texts(addresses: &[IpAddr]) -> Vec<String> {
     addresses.iter().map(IpAddr::to_string).collect()
 }
 
-fn outside(address: IpAddr, name: &str) -> Resolution {
-    Resolution {
+fn outside(address: IpAddr, name: &str) -> NameResolution {
+    NameResolution {
         address,
         name: name.to_owned(),
         is_local: false,
@@ -99,7 +99,7 @@ impl Inspector {
         world: &World,
         source: IpAddr,
         request: &CheckConnection,
-    ) -> Result<Lookup, RequestError> {
+    ) -> Result<DestinationLookup, RequestError> {
         let CheckConnection { to, names, .. } = request;
         let rules = std::sync::Arc::new(name_rules(world, source));
         let name = names
@@ -147,13 +147,13 @@ impl Inspector {
             }
             Err(error @ PolicyError::Ambiguous(..)) => return Err(RequestError::bad(error)),
             Err(_) if !fixed.is_empty() => Ok(texts(&fixed)),
-            Err(_) if is_withheld => Err(Refusal::by_label(world, source)),
+            Err(_) if is_withheld => Err(LookupRefusal::by_label(world, source)),
             Err(_) if let Some(first) = local.first() => {
                 resolutions.clone_from(&local);
                 Ok(vec![first.address.to_string()])
             }
             Err(error) if to.parse::<Hostname>().is_err() => return Err(RequestError::bad(error)),
-            Err(_) if !is_listed && to.contains('.') => Err(Refusal::by_label(world, source)),
+            Err(_) if !is_listed && to.contains('.') => Err(LookupRefusal::by_label(world, source)),
             Err(error) => match self.resolve_outside(world, source, to).await {
                 Ok(addresses) => {
                     resolutions.extend(addresses.iter().map(|address| outside(*address, &name)));
@@ -181,7 +181,7 @@ impl Inspector {
             });
         }
 
-        Ok(Lookup {
+        Ok(DestinationLookup {
             name,
             targets,
             resolutions,
@@ -190,14 +190,15 @@ impl Inspector {
         })
     }
 
-    /// Returns the rule that explains why a container has got no address for a name outside the cluster, if there is one.
+    /// Returns the rule that explains why a container has got no address for a name outside the
+    /// cluster, if there is one.
     async fn refusal(
         &self,
         world: &World,
         source: IpAddr,
-        resolver: Option<&Resolver>,
+        resolver: Option<&ContainerResolver>,
         name: &str,
-    ) -> Option<Refusal> {
+    ) -> Option<LookupRefusal> {
         let rules = name_rules(world, source);
         if !name.contains('.') {
             let full_name = resolver.and_then(|own| self.unlisted_full_name(own, &rules, name));
@@ -209,17 +210,17 @@ impl Inspector {
             let example = full_name
                 .map(|name| format!(", such as {name}"))
                 .unwrap_or_default();
-            return Some(Refusal {
+            return Some(LookupRefusal {
                 advice: Some(format!(
                     "no container is called {name}; for an outside server, list its full name{example}"
                 )),
-                ..Refusal::by_label(world, source)
+                ..LookupRefusal::by_label(world, source)
             });
         }
 
         let asks_us = self.is_asked_by(world, resolver);
         if asks_us && let Some(rule) = rules.denial_of(name) {
-            return Some(Refusal {
+            return Some(LookupRefusal {
                 reason: format!("its DNS query is blocked by {rule}"),
                 advice: Some(
                     "an earlier Admin rule can accept this name, or port 53 of 127.0.0.11/32 for all names"
@@ -250,14 +251,14 @@ impl Inspector {
             }
         }
 
-        Some(Refusal {
+        Some(LookupRefusal {
             reason: blocked_server(*servers.first()?),
             advice: (!asks_us && rules.has(name)).then(|| OTHER_DNS.to_owned()),
         })
     }
 
-    /// Looks a name up in the container at `source`, with no effect on its rules or flows. Returns `None` if the container's
-    /// settings are unknown.
+    /// Looks a name up in the container at `source`, with no effect on its rules or flows. Returns
+    /// `None` if the container's settings are unknown.
     pub(super) async fn dry_run_lookup(
         &self,
         world: &World,
@@ -281,13 +282,14 @@ impl Inspector {
         }
 
         let _dry_run = self.0.dns.as_ref().map(|dns| dns.dry_run());
-        Some(resolver.look_up(&ns, name, Mode::DryRun).await)
+        Some(resolver.look_up(&ns, name, LookupMode::DryRun).await)
     }
 
-    /// Returns the first name in a search domain that a sandbox tries for a short name, and that its label refuses.
+    /// Returns the first name in a search domain that a sandbox tries for a short name, and that
+    /// its label refuses.
     fn unlisted_full_name(
         &self,
-        resolver: &Resolver,
+        resolver: &ContainerResolver,
         rules: &NameRules,
         short: &str,
     ) -> Option<String> {
@@ -314,24 +316,30 @@ impl Inspector {
         verdict.is_ok_and(|verdict| !verdict.denied)
     }
 
-    /// Returns the settings and the namespace of a container on this host. A namespace without a process has no settings.
-    async fn resolver_of(&self, world: &World, address: IpAddr) -> Option<(Resolver, Netns)> {
+    /// Returns the settings and the namespace of a container on this host. A namespace without a
+    /// process has no settings.
+    async fn resolver_of(
+        &self,
+        world: &World,
+        address: IpAddr,
+    ) -> Option<(ContainerResolver, Netns)> {
         let container = probe::container_at(self.0.host.netlink(), world, address)
             .await
             .ok()?;
         container.pid?;
         let ns = container.ns.clone();
-        Some((Resolver::of(Some(container)).await.ok()?, ns))
+        Some((ContainerResolver::of(Some(container)).await.ok()?, ns))
     }
 
     /// Returns whether WeaveDNS gets the queries of a container, as far as its settings are known.
-    fn is_asked_by(&self, world: &World, resolver: Option<&Resolver>) -> bool {
+    fn is_asked_by(&self, world: &World, resolver: Option<&ContainerResolver>) -> bool {
         self.0.dns.is_some()
             && resolver
                 .is_none_or(|resolver| resolver.servers.iter().any(|server| is_ours(world, server)))
     }
 
-    /// Returns the addresses of a name outside the cluster in ascending order, or the reason why the source gets none.
+    /// Returns the addresses of a name outside the cluster in ascending order, or the reason why
+    /// the source gets none.
     async fn resolve_outside(
         &self,
         world: &World,
@@ -368,7 +376,8 @@ impl Inspector {
     }
 }
 
-/// Returns whether a DNS server is WeaveDNS, which also answers in place of Docker's server on the loopback interface.
+/// Returns whether a DNS server is WeaveDNS, which also answers in place of Docker's server on the
+/// loopback interface.
 fn is_ours(world: &World, server: &SocketAddr) -> bool {
     server.ip().is_loopback() || world.exempt.contains_key(&server.ip())
 }

@@ -1,5 +1,6 @@
-//! Recorded sample of the questions that hosts ask each other, and of their answers (tests/data/README.md). The sample of the API
-//! guards the parts that both share, such as the verdict on a connection.
+//! Recorded sample of the questions that hosts ask each other, and of their answers
+//! (tests/data/README.md). The sample of the API guards the parts that both share, such as the
+//! verdict on a connection.
 #![allow(clippy::unwrap_used)]
 
 use std::net::IpAddr;
@@ -7,10 +8,10 @@ use std::net::IpAddr;
 use weave_mesh::handshake::DIALECT;
 use weave_testkit::sample::Sample;
 
-use super::Message;
+use super::InspectorMessage;
 use crate::history::tests::aggregate;
 use crate::messages::{
-    Container, Finding, Found, Host, Link, Membership, Outcome, Probe, Request, Test, Wanted,
+    Container, Finding, Found, Host, InspectRequest, Link, Membership, Outcome, Probe, Test, Wanted,
 };
 
 #[test]
@@ -23,9 +24,9 @@ fn the_recorded_sample_of_queries_is_only_extended() {
 
     sample.check_json(
         "query",
-        &Message::Question(1, Request::ClusterQuery(Wanted::flows(60))),
+        &InspectorMessage::Question(1, InspectRequest::ClusterQuery(Wanted::flows(60))),
     );
-    sample.check_json("answer", &Message::Answer(1, "content".into()));
+    sample.check_json("answer", &InspectorMessage::Answer(1, "content".into()));
 
     let tests = [
         Test::Resolve(text()),
@@ -41,7 +42,7 @@ fn the_recorded_sample_of_queries_is_only_extended() {
     ];
     sample.check_json(
         "probes",
-        &tests.map(|test| Request::Probe(peer.to_owned(), Probe { address, test })),
+        &tests.map(|test| InspectRequest::Probe(peer.to_owned(), Probe { address, test })),
     );
 
     let outcomes = [

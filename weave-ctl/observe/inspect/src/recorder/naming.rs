@@ -5,28 +5,28 @@ use std::net::IpAddr;
 use weave_common::aggregates::AggregateKey;
 use weave_common::ip_addr;
 use weave_common::policy::UDP;
-use weave_dns_server::lookups::{Fate, Queries};
-use weave_policy::domains::Resolution;
+use weave_dns_server::lookups::{QueryFate, UnreportedQueries};
+use weave_policy::domains::NameResolution;
 use weave_policy::explain::{self, Ruling};
 use weave_policy::workload::Port;
-use weave_policy::world::{Frontend, World};
+use weave_policy::world::{ServiceFrontend, World};
 use weave_policy::{Direction, sandbox};
 
-use super::{Counted, Sender};
+use super::{ProbeSender, UnnamedCounts};
 use crate::messages::{End, FlowAggregate, Kind};
 
 const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
 const EXPIRED: &str = "no rule denies its name now; the policy has changed, or the client has used an address that has expired";
 
 /// Everything that gives addresses their names.
-pub(super) struct Naming<'a> {
+pub(super) struct NamingContext<'a> {
     /// Containers now and as of the previous reading, for those that have just ended.
     pub(super) worlds: [&'a World; 2],
     /// Nickname of this host.
     pub(super) host: &'a str,
 }
 
-impl Counted {
+impl UnnamedCounts {
     pub(super) fn remote(&self) -> IpAddr {
         ip_addr(self.key.remote)
     }
@@ -47,15 +47,16 @@ impl Counted {
     }
 }
 
-impl Naming<'_> {
+impl NamingContext<'_> {
     /// Returns the aggregates of an entry: one for each name that has led the client to the server.
-    pub(super) fn aggregates(&self, counted: &Counted) -> Vec<FlowAggregate> {
+    pub(super) fn aggregates(&self, counted: &UnnamedCounts) -> Vec<FlowAggregate> {
         let mut aggregate = self.aggregate(counted);
         if aggregate.to.kind != Kind::Outside || counted.names.is_empty() {
             return vec![aggregate];
         }
 
-        // The kernel can't tell sites at one address apart, so the names get equal shares of the counts.
+        // The kernel can't tell sites at one address apart, so the names get equal shares of the
+        // counts.
         let shares = counted.names.len() as u64;
         aggregate.connections = aggregate.connections.div_ceil(shares);
         aggregate.bytes /= shares;
@@ -64,7 +65,7 @@ impl Naming<'_> {
         counted
             .names
             .iter()
-            .map(|resolution: &Resolution| {
+            .map(|resolution: &NameResolution| {
                 let own = aggregate.rule.as_ref().and(self.own_address(counted));
                 let hint =
                     own.and_then(|own| world.private_address_hint(own, resolution, counted.port()));
@@ -81,12 +82,12 @@ impl Naming<'_> {
     }
 
     /// Returns the aggregate of queries that no connection shows.
-    pub(super) fn queries(&self, queries: &Queries) -> FlowAggregate {
+    pub(super) fn queries(&self, queries: &UnreportedQueries) -> FlowAggregate {
         let workload = self
             .worlds
             .iter()
             .find_map(|world| world.workload(queries.client));
-        let denied = queries.fate == Fate::Refused;
+        let denied = queries.fate == QueryFate::Refused;
         let from = workload.map_or_else(|| End::named(Kind::Container, &queries.client), End::of);
 
         FlowAggregate {
@@ -110,7 +111,7 @@ impl Naming<'_> {
         }
     }
 
-    fn aggregate(&self, counted: &Counted) -> FlowAggregate {
+    fn aggregate(&self, counted: &UnnamedCounts) -> FlowAggregate {
         let [world, _] = self.worlds;
         let remote = self.remote_end(counted);
         let local = self.local_end(counted, remote.kind);
@@ -171,8 +172,9 @@ impl Naming<'_> {
         }
     }
 
-    /// Returns the Service that a client has called. Its port counts allowed packets before kube-proxy translates them, but denied ones afterwards.
-    fn service(&self, counted: &Counted) -> Option<&Frontend> {
+    /// Returns the Service that a client has called. Its port counts allowed packets before
+    /// kube-proxy translates them, but denied ones afterwards.
+    fn service(&self, counted: &UnnamedCounts) -> Option<&ServiceFrontend> {
         let [world, _] = self.worlds;
         if !counted.is_at_client() || counted.is_denied() {
             return None;
@@ -180,7 +182,7 @@ impl Naming<'_> {
         world.services.get(&(counted.remote(), counted.port()))
     }
 
-    fn own_address(&self, counted: &Counted) -> Option<IpAddr> {
+    fn own_address(&self, counted: &UnnamedCounts) -> Option<IpAddr> {
         self.worlds
             .iter()
             .filter_map(|world| world.ports.get(&counted.key.ifindex))
@@ -189,9 +191,10 @@ impl Naming<'_> {
             .find(|own| own.is_ipv4() == counted.remote().is_ipv4())
     }
 
-    fn local_end(&self, counted: &Counted, other: Kind) -> End {
-        if let Some(Sender::Host(address)) = counted.probe {
-            // The server's host counts the same connection, and knows only its own addresses as a host's.
+    fn local_end(&self, counted: &UnnamedCounts, other: Kind) -> End {
+        if let Some(ProbeSender::Host(address)) = counted.probe {
+            // The server's host counts the same connection, and knows only its own addresses as a
+            // host's.
             let [world, _] = self.worlds;
             let end = match world.port_of(counted.remote()) {
                 Some(_) => End::named(Kind::Host, &self.host),
@@ -234,7 +237,7 @@ impl Naming<'_> {
         }
     }
 
-    fn remote_end(&self, counted: &Counted) -> End {
+    fn remote_end(&self, counted: &UnnamedCounts) -> End {
         let [world, _] = self.worlds;
         let address = counted.remote();
         let end = match (
@@ -261,7 +264,7 @@ impl Naming<'_> {
     }
 
     /// Returns the rule that denies the traffic, or would without audit mode.
-    fn objection(&self, counted: &Counted) -> Option<Ruling> {
+    fn objection(&self, counted: &UnnamedCounts) -> Option<Ruling> {
         let own = self.own_address(counted)?;
         let world = self
             .worlds

@@ -13,7 +13,8 @@ use crate::messages::{End, FlowAggregate, Kind};
 const MAX_ITEMS: usize = 25;
 
 impl End {
-    /// Returns whether a rule can allow it by its name. The client chooses that name, and must not get a wildcard for it.
+    /// Returns whether a rule can allow it by its name. The client chooses that name, and must not
+    /// get a wildcard for it.
     pub(super) fn is_public_domain(&self) -> bool {
         self.address.is_none() && self.is_valid_domain()
     }
@@ -30,8 +31,9 @@ impl End {
     }
 }
 
-/// Returns the documents that let a service reach these ports, by domain name. A NetworkPolicy can't name domains, and
-/// overrules the tier `Baseline`. So they have the last priority of the tier `Admin`, where earlier Deny rules still win.
+/// Returns the documents that let a service reach these ports, by domain name. A NetworkPolicy
+/// can't name domains, and overrules the tier `Baseline`. So they have the last priority of the
+/// tier `Admin`, where earlier Deny rules still win.
 pub(super) fn documents(
     name: &str,
     namespace: &str,
@@ -76,7 +78,8 @@ pub(super) fn documents(
 }).collect()
 }
 
-/// Returns a value of the label `weave.egress` for each service among `subjects` that has connected to a domain.
+/// Returns a value of the label `weave.egress` for each service among `subjects` that has connected
+/// to a domain.
 pub(super) fn labels(subjects: &[&End], aggregates: &[FlowAggregate]) -> BTreeMap<String, String> {
     let subjects: BTreeSet<_> = subjects.iter().map(|end| end.folded()).collect();
     let mut needed = BTreeMap::<End, Vec<&FlowAggregate>>::new();
@@ -112,7 +115,8 @@ pub(super) fn labels(subjects: &[&End], aggregates: &[FlowAggregate]) -> BTreeMa
 /// Returns the entries of the label that allow an aggregate.
 fn entries(FlowAggregate { from, to, port, .. }: &FlowAggregate) -> Vec<String> {
     let mut destinations = Vec::new();
-    // DNS servers get no entry: WeaveDNS asks on behalf of a sandbox, and another server would let it leak data in any name.
+    // DNS servers get no entry: WeaveDNS asks on behalf of a sandbox, and another server would let
+    // it leak data in any name.
     if port.number == weave_dns_server::server::PORT && !to.is_service_record() {
         return destinations;
     }

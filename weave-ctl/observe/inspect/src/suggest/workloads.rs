@@ -1,4 +1,5 @@
-//! Selectors that keep apart what the user keeps apart, such as two installations of one application.
+//! Selectors that keep apart what the user keeps apart, such as two installations of one
+//! application.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +64,8 @@ impl<'a> Workloads<'a> {
         narrowed
     }
 
-    /// Returns a warning for each of `ends` whose selector also selects other workloads, because they have all its labels.
+    /// Returns a warning for each of `ends` whose selector also selects other workloads, because
+    /// they have all its labels.
     pub(super) fn overlaps<'e>(&self, ends: impl Iterator<Item = &'e End>) -> BTreeSet<String> {
         let distinct: BTreeMap<_, _> = ends
             .filter(|end| !end.selector.is_empty())

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use serde_json::json;
 use weave_api_types::v1::addresses::AddressUse;
-use weave_endpoints::control::{Lifetime, Preference};
+use weave_endpoints::control::{AddressLifetime, AddressPreference};
 use weave_endpoints::host::AddHostAddresses;
 use weave_endpoints::{
-    Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, check_network, qualify,
+    EndpointContainer, EndpointSlot, Error, Options, Record, Runtime, SavedNamespace, Wanted,
+    check_network, qualify,
 };
-use weave_linux::bandwidth::{Limit, Limits};
+use weave_linux::bandwidth::{BandwidthLimit, BandwidthLimits};
 use weave_linux::gateway::Use;
-use weave_linux::problems::Feature;
+use weave_linux::problems::ContainerFeature;
 use weave_linux::{Netns, attach, ipv6, mac_text, parse_mac};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
@@ -25,11 +26,11 @@ use weave_types::usable;
 
 use super::Cni;
 use crate::config::{Ipam, Route};
-use crate::error::{CniError, Code};
-use crate::request::{ANNOTATION, ChosenAddress, Request};
-use crate::result::{AddResult, Address, Interface};
+use crate::error::{CniError, CniErrorCode};
+use crate::request::{ANNOTATION, ChosenAddress, CniRequest};
+use crate::result::{AddResult, ResultAddress, ResultInterface};
 use crate::routes;
-use crate::version::Version;
+use crate::version::CniVersion;
 
 /// Time limit for the allocation of an address, which waits until the address range is divided.
 const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(20));
@@ -38,13 +39,13 @@ const IPV6_PREFIX: u8 = 64;
 /// Port of name servers; `resolv.conf` cannot name another one.
 const DNS_PORT: u16 = 53;
 
-const CHOSEN_ADDRESS: Feature = Feature {
+const CHOSEN_ADDRESS: ContainerFeature = ContainerFeature {
     effect: "the address is not the requested one",
     advice: "remove the annotation, or launch weave with --ip-annotation and create the pod again",
 };
 
 fn invalid(text: String) -> CniError {
-    Code::Config.error(text)
+    CniErrorCode::Config.error(text)
 }
 
 /// Checks the addresses of a request before the bridge gets one for it.
@@ -68,7 +69,11 @@ fn check_values(
 
 impl Cni {
     /// Attaches a container to the network of its configuration.
-    pub(super) async fn add(&self, request: &Request, root: &Path) -> Result<AddResult, CniError> {
+    pub(super) async fn add(
+        &self,
+        request: &CniRequest,
+        root: &Path,
+    ) -> Result<AddResult, CniError> {
         let _keeps_gateways = self.adding.read().await;
         let network = self.hold_network(request).await?;
 
@@ -80,7 +85,8 @@ impl Cni {
         let name = network.as_ref().map(|network| &network.name);
         let mut result = self.attach(&request, name, root).await?;
 
-        // Add WeaveDNS to the result, because the author of the configuration cannot know the address of the gateway.
+        // Add WeaveDNS to the result, because the author of the configuration cannot know the
+        // address of the gateway.
         if request.config.dns.is_none()
             && !request.only_address
             && routes::needs_gateway(request.config.ipam.as_ref())
@@ -101,7 +107,8 @@ impl Cni {
         })
     }
 
-    /// Checks that neither the subnet nor a chosen address leads to another network than the configured one.
+    /// Checks that neither the subnet nor a chosen address leads to another network than the
+    /// configured one.
     fn check_membership(
         &self,
         subnet: Cidr,
@@ -126,14 +133,15 @@ impl Cni {
     /// Allocates addresses for a container and attaches it.
     async fn attach(
         &self,
-        request: &Request,
+        request: &CniRequest,
         network: Option<&NetworkName>,
         root: &Path,
     ) -> Result<AddResult, CniError> {
         let settings = self.endpoints.settings();
         let ipam = request.config.ipam.as_ref();
         let default = settings.default_subnet.ok_or_else(|| {
-            Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")")
+            CniErrorCode::Other
+                .error("address allocation is disabled (launch --ipalloc-range=\"\")")
         })?;
         let subnet = request.config.subnet()?.unwrap_or(default);
         let chosen = self.chosen_addresses(request, subnet)?;
@@ -160,14 +168,14 @@ impl Cni {
             let container = &request.attachment.container;
             let ifname = &request.attachment.ifname;
             let text = format!("container {container} already has the interface {ifname}");
-            return Err(Code::Other.error(text));
+            return Err(CniErrorCode::Other.error(text));
         }
 
         let ns = self.open_namespace(root, &request.netns)?;
         let mut record = self.describe(request, &ns).await?;
 
-        // The name may belong to another interface of the container, or to a container with a similar ID. The lock keeps
-        // concurrent calls from choosing it too.
+        // The name may belong to another interface of the container, or to a container with a
+        // similar ID. The lock keeps concurrent calls from choosing it too.
         let name_lock = self.endpoints.try_lock(&record.port);
         let has_name = |other: &Record| other.port == record.port && other.owner != record.owner;
         let holders = self.endpoints.records(has_name).await;
@@ -183,7 +191,8 @@ impl Cni {
             record.port = request.attachment.other_port();
         }
 
-        // The bridge gets its address before the container does, so that the gateway is the same on every start.
+        // The bridge gets its address before the container does, so that the gateway is the same on
+        // every start.
         if routes::needs_gateway(ipam) {
             gateways = self.bridge_addresses(subnet, network).await?;
         }
@@ -204,7 +213,7 @@ impl Cni {
                 .collect()
         };
 
-        let attaching = slot.attach(weave_endpoints::Request {
+        let attaching = slot.attach(weave_endpoints::InterfaceRequest {
             wanted,
             ns: Some(ns),
             routes: Some(Box::new(plan)),
@@ -225,7 +234,7 @@ impl Cni {
             );
         }
 
-        let interface = Interface {
+        let interface = ResultInterface {
             host_end: record.port.clone(),
             name: record.interface.name.clone(),
             mac: mac_text(record.interface.mac.unwrap_or_default()),
@@ -235,11 +244,12 @@ impl Cni {
         Ok(result(request, &addresses, &gateways, Some(interface)))
     }
 
-    /// Returns the addresses that the runtime or the pod has chosen. Network policy on all hosts takes an address for its pod,
-    /// so a pod's author chooses only with the operator's consent, and only within `subnet`.
+    /// Returns the addresses that the runtime or the pod has chosen. Network policy on all hosts
+    /// takes an address for its pod, so a pod's author chooses only with the operator's consent,
+    /// and only within `subnet`.
     fn chosen_addresses(
         &self,
-        request: &Request,
+        request: &CniRequest,
         subnet: Cidr,
     ) -> Result<Vec<IpNetwork>, CniError> {
         if !request.addresses.is_empty() {
@@ -269,35 +279,35 @@ impl Cni {
         }
     }
 
-    /// Translates a request into the record of its interface. Outside Kubernetes, the labels are those in the network's
-    /// configuration.
-    async fn describe(&self, request: &Request, ns: &Netns) -> Result<Record, CniError> {
+    /// Translates a request into the record of its interface. Outside Kubernetes, the labels are
+    /// those in the network's configuration.
+    async fn describe(&self, request: &CniRequest, ns: &Netns) -> Result<Record, CniError> {
         let settings = self.endpoints.settings();
         let config = &request.config;
         let id = &request.attachment.container;
         let [namespace, name, uid] = &request.pod;
 
         let [ingress, egress] = config.bandwidth().map(|(rate, burst)| {
-            Limit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}")))
+            BandwidthLimit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}")))
         });
         let parse =
             |text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}")));
         // podman adds the short ID to the aliases; users did not ask for that name.
         let is_chosen = |alias: &&String| alias.len() != 12 || !id.starts_with(*alias);
 
-        let mut container = Container {
+        let mut container = EndpointContainer {
             id: id.clone(),
             name: match name.as_str() {
                 "" => format!("{id:.12}"),
                 name => name.to_owned(),
             },
             aliases: request.aliases.iter().filter(is_chosen).cloned().collect(),
-            namespace: Some(Namespace::of(ns, &request.netns).await?),
-            limits: Some(Limits {
+            namespace: Some(SavedNamespace::of(ns, &request.netns).await?),
+            limits: Some(BandwidthLimits {
                 ingress: ingress?,
                 egress: egress?,
             }),
-            ..Container::default()
+            ..EndpointContainer::default()
         };
 
         if settings.is_kubernetes && !namespace.is_empty() && !name.is_empty() {
@@ -337,7 +347,8 @@ impl Cni {
                 substitute_mac: None,
                 mtu: config.mtu.unwrap_or(0),
                 hairpin: config.hairpin_mode.unwrap_or(true),
-                // Containers without a subnet of their own share the default subnet and need no filter.
+                // Containers without a subnet of their own share the default subnet and need no
+                // filter.
                 multicast_filter: config
                     .ipam
                     .as_ref()
@@ -355,8 +366,8 @@ impl Cni {
     /// Gets the addresses for an interface that another plugin makes.
     async fn take_addresses(
         &self,
-        slot: Slot,
-        request: &Request,
+        slot: EndpointSlot,
+        request: &CniRequest,
         chosen: Vec<IpNetwork>,
         subnet: Cidr,
     ) -> Result<Vec<IpNetwork>, Error> {
@@ -369,8 +380,8 @@ impl Cni {
                     .allocate(
                         &owner,
                         subnet,
-                        Preference::default(),
-                        Lifetime::UntilReleased,
+                        AddressPreference::default(),
+                        AddressLifetime::UntilReleased,
                     )
                     .await?;
                 return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
@@ -378,7 +389,9 @@ impl Cni {
 
             let claimed: Vec<_> = ipv4(&chosen).collect();
             for cidr in claimed {
-                control.claim(&owner, cidr, Lifetime::UntilReleased).await?;
+                control
+                    .claim(&owner, cidr, AddressLifetime::UntilReleased)
+                    .await?;
             }
             Ok(chosen)
         };
@@ -401,8 +414,8 @@ impl Cni {
             .collect()
     }
 
-    /// Adds the prefix length to a chosen address. An IPv6 address that is derived from an IPv4 address is replaced by
-    /// that IPv4 address.
+    /// Adds the prefix length to a chosen address. An IPv6 address that is derived from an IPv4
+    /// address is replaced by that IPv4 address.
     fn with_prefix(&self, chosen: ChosenAddress, subnet: Cidr) -> Result<IpNetwork, CniError> {
         let range = self.endpoints.settings().ipv6;
         let (ip, prefix) = match chosen.ip {
@@ -415,8 +428,8 @@ impl Cni {
         IpNetwork::new(ip, prefix).map_err(|error| invalid(error.to_string()))
     }
 
-    /// Returns an address of the bridge that serves the subnet of a container, and the IPv6 address that it implies.
-    /// Allocates an address if the bridge has none, and makes it a gateway.
+    /// Returns an address of the bridge that serves the subnet of a container, and the IPv6 address
+    /// that it implies. Allocates an address if the bridge has none, and makes it a gateway.
     async fn bridge_addresses(
         &self,
         subnet: Cidr,
@@ -450,8 +463,8 @@ impl Cni {
         Ok(all.iter().map(IpNetwork::ip).collect())
     }
 
-    /// Returns the address at which a new container reaches WeaveDNS, and the domain. Unless the user has chosen an
-    /// address, WeaveDNS answers at the gateway.
+    /// Returns the address at which a new container reaches WeaveDNS, and the domain. Unless the
+    /// user has chosen an address, WeaveDNS answers at the gateway.
     pub(super) fn nameserver(&self, result: &AddResult) -> Option<(IpAddr, &str)> {
         let settings = self.endpoints.settings();
         let server = self
@@ -486,16 +499,16 @@ fn plan_routes(ipam: Option<&Ipam>, addresses: &[IpNetwork], gateways: &[IpAddr]
 }
 
 fn result(
-    request: &Request,
+    request: &CniRequest,
     addresses: &[IpNetwork],
     gateways: &[IpAddr],
-    interface: Option<Interface>,
+    interface: Option<ResultInterface>,
 ) -> AddResult {
     let config = &request.config;
     let ipam = request.config.ipam.as_ref();
     // Weave Net did not report the default route that it added itself.
     let shows_routes = ipam.is_some_and(|ipam| ipam.routes.is_some())
-        || (interface.is_some() && request.version > Version::V0_3_0);
+        || (interface.is_some() && request.version > CniVersion::V0_3_0);
     let previous = if request.only_address {
         None
     } else {
@@ -505,7 +518,7 @@ fn result(
     AddResult {
         addresses: addresses
             .iter()
-            .map(|address| Address {
+            .map(|address| ResultAddress {
                 address: *address,
                 gateway: gateway_of(gateways, *address),
             })

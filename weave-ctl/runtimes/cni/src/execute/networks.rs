@@ -1,4 +1,5 @@
-//! Named networks in CNI: created by the first ADD, and given up after the last DEL (control.md 5.4).
+//! Named networks in CNI: created by the first ADD, and given up after the last DEL (control.md
+//! 5.4).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,23 +8,24 @@ use weave_endpoints::{Error, Record, Runtime};
 use weave_linux::expose::OWNER;
 use weave_linux::gateway::Use;
 use weave_types::address::{Cidr, IpNetwork};
-use weave_types::network::{Holder, Network};
+use weave_types::network::{Network, NetworkHolder};
 
 use super::Cni;
-use crate::error::{CniError, Code};
-use crate::request::Request;
+use crate::error::{CniError, CniErrorCode};
+use crate::request::CniRequest;
 
-/// Interval between checks for gateways without containers. A gateway goes at the second check that finds it unused.
+/// Interval between checks for gateways without containers. A gateway goes at the second check that
+/// finds it unused.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Time after which an address of the host that isn't on the bridge is released. Until then, `weave expose` may be
-/// about to add it.
+/// Time after which an address of the host that isn't on the bridge is released. Until then, `weave
+/// expose` may be about to add it.
 const UNEXPOSED_LIMIT: Duration = Duration::from_secs(600);
 
 impl Cni {
     /// Finds or creates the named network of a request; `None` for the default network.
     pub(super) async fn hold_network(
         &self,
-        request: &Request,
+        request: &CniRequest,
     ) -> Result<Option<Network>, CniError> {
         let node = &self.endpoints.control().node;
         node.started().await?;
@@ -43,14 +45,14 @@ impl Cni {
             .map(|entry| entry.network.subnet);
         spec.subnet = spec.subnet.or(active);
 
-        match node.hold_network(spec, Holder::Addresses).await {
-            Err(weave_node::RequestError::BadRequest(why)) => Err(Code::Config.error(why)),
+        match node.hold_network(spec, NetworkHolder::Addresses).await {
+            Err(weave_node::RequestError::BadRequest(why)) => Err(CniErrorCode::Config.error(why)),
             held => Ok(Some(held?)),
         }
     }
 
-    /// Removes the gateways of named networks that have no container on this host any more, because any address keeps
-    /// its network in existence. Never returns.
+    /// Removes the gateways of named networks that have no container on this host any more, because
+    /// any address keeps its network in existence. Never returns.
     pub async fn collect_gateways(self) {
         let mut unused = BTreeMap::new();
         loop {
@@ -62,7 +64,8 @@ impl Cni {
         }
     }
 
-    /// Returns since when the host's addresses on named networks have had no containers, and removes those that are due.
+    /// Returns since when the host's addresses on named networks have had no containers, and
+    /// removes those that are due.
     async fn check_gateways(
         &self,
         earlier: &BTreeMap<Cidr, Instant>,

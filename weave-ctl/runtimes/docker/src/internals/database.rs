@@ -1,6 +1,7 @@
 //! Reads the engine's database, which describes a starting container before the API does.
 //!
-//! Docker calls a network namespace a *sandbox*. In this file, that word has nothing to do with the label `weave.egress`.
+//! Docker calls a network namespace a *sandbox*. In this file, that word has nothing to do with the
+//! label `weave.egress`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,7 +14,7 @@ use memchr::memmem;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use weave_endpoints::PendingInterface;
-use weave_linux::identity::Identity;
+use weave_linux::identity::PortIdentity;
 use weave_linux::{Mac, parse_mac, plugin_pair};
 use weave_types::address::{Cidr, network};
 
@@ -23,7 +24,8 @@ use crate::{DockerContainer, availability, client};
 const DATABASE: &str = "network/files/local-kv.db";
 /// Number of bytes of the database that are searched.
 const MAX_DATABASE: u64 = 64 << 20;
-/// Number of times that the database is read. A concurrent write can move an entry behind the reader.
+/// Number of times that the database is read. A concurrent write can move an entry behind the
+/// reader.
 pub(super) const ATTEMPTS: usize = 3;
 
 /// Age up to which a database is taken to be in use without asking the engine.
@@ -32,7 +34,7 @@ const RECENT: Duration = Duration::from_secs(10);
 /// Relevant part of the response to `GET /info`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Info {
+struct EngineInfoResponse {
     docker_root_dir: PathBuf,
 }
 
@@ -54,14 +56,16 @@ struct SavedEndpoint {
     sandbox: String,
 }
 
-/// Returns the engine's data directory: the one among `known` whose database was written last, or else what the engine says.
+/// Returns the engine's data directory: the one among `known` whose database was written last, or
+/// else what the engine says.
 pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) -> Result<PathBuf> {
     let latest = known
         .into_iter()
         .filter_map(|root| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root)))
         .max();
 
-    // A database that has not been written for a while may have been left behind by a move of the directory.
+    // A database that has not been written for a while may have been left behind by a move of the
+    // directory.
     match latest {
         Some((time, root))
             if !time.elapsed().is_ok_and(|age| age > RECENT) || !availability::is_serving() =>
@@ -69,7 +73,8 @@ pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) ->
             Ok(root)
         }
         _ => {
-            let info: Info = availability::during_call(client::get(docker, "/info")).await?;
+            let info: EngineInfoResponse =
+                availability::during_call(client::get(docker, "/info")).await?;
             Ok(info.docker_root_dir)
         }
     }
@@ -91,7 +96,8 @@ pub(crate) async fn container_in(
     })
 }
 
-/// Describes the container whose endpoint has these addresses; `None` until the engine has saved that endpoint with a sandbox.
+/// Describes the container whose endpoint has these addresses; `None` until the engine has saved
+/// that endpoint with a sandbox.
 pub(crate) async fn container_with(
     root: PathBuf,
     address: Cidr,
@@ -125,7 +131,8 @@ fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(String
     Some((owner(database, &path)?.to_owned(), path))
 }
 
-/// Returns the IDs of the containers in the database below `root`, by the file names of their namespaces.
+/// Returns the IDs of the containers in the database below `root`, by the file names of their
+/// namespaces.
 pub(super) fn sandbox_owners(root: &Path) -> Option<BTreeMap<String, String>> {
     const BEGINNING: &str = r#"{"ID":""#;
 
@@ -137,7 +144,8 @@ pub(super) fn sandbox_owners(root: &Path) -> Option<BTreeMap<String, String>> {
     Some(owners)
 }
 
-/// Parses a sandbox's entry, starting at its ID. Returns the file name of the namespace and the ID of the container.
+/// Parses a sandbox's entry, starting at its ID. Returns the file name of the namespace and the ID
+/// of the container.
 fn parse_sandbox_entry(entry: &[u8]) -> Option<(String, String)> {
     let (key, rest) = split_digits(entry, 12)?;
     let (_, rest) = split_digits(rest, 52)?;
@@ -149,7 +157,8 @@ fn parse_sandbox_entry(entry: &[u8]) -> Option<(String, String)> {
     ))
 }
 
-/// Returns the interfaces that Docker has made for a starting container, besides the one behind `port`.
+/// Returns the interfaces that Docker has made for a starting container, besides the one behind
+/// `port`.
 pub(crate) async fn other_interfaces(
     container: &DockerContainer,
     port: &str,
@@ -169,7 +178,8 @@ pub(crate) async fn other_interfaces(
 
 /// Describes the container of a sandbox, without its image.
 ///
-/// The engine at `docker` is asked for its data directory only if none of `data_roots` has the sandbox.
+/// The engine at `docker` is asked for its data directory only if none of `data_roots` has the
+/// sandbox.
 pub(crate) async fn container(
     data_roots: BTreeSet<PathBuf>,
     docker: &str,
@@ -181,7 +191,7 @@ pub(crate) async fn container(
         }
     }
 
-    let info: Info = availability::during_call(client::get(docker, "/info")).await?;
+    let info: EngineInfoResponse = availability::during_call(client::get(docker, "/info")).await?;
     let container = container_below(info.docker_root_dir, sandbox).await?;
 
     container.context("Docker's data directory is unreadable, or does not name the container")
@@ -260,7 +270,7 @@ fn pending_interface(saved: SavedInterface) -> Option<PendingInterface> {
         .filter_map(|text| Some(network(text)?.ip()));
 
     Some(PendingInterface {
-        identity: Identity::new(parse_mac(&saved.mac)?, addresses),
+        identity: PortIdentity::new(parse_mac(&saved.mac)?, addresses),
         name: saved.src_name,
     })
 }
@@ -274,10 +284,12 @@ fn split_digits(text: &[u8], count: usize) -> Option<(&[u8], &[u8])> {
         .then_some((digits, rest))
 }
 
-/// Returns the ID of the container that has a sandbox, whose path ends in the first 12 digits of its random ID.
+/// Returns the ID of the container that has a sandbox, whose path ends in the first 12 digits of
+/// its random ID.
 ///
-/// The engine locks the database, so its JSON values are searched as text. Outdated copies do no harm, as a sandbox never
-/// changes its container. No name or label can pose as an entry, as its quotes would be escaped.
+/// The engine locks the database, so its JSON values are searched as text. Outdated copies do no
+/// harm, as a sandbox never changes its container. No name or label can pose as an entry, as its
+/// quotes would be escaped.
 fn owner<'a>(database: &'a [u8], sandbox: &str) -> Option<&'a str> {
     let prefix = sandbox.rsplit('/').next()?;
     let beginning = format!(r#"{{"ID":"{prefix}"#);

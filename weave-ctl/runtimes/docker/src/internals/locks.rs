@@ -1,5 +1,5 @@
-//! Finds the container that Docker is starting, while it has not even saved a network namespace for it: the engine locks that
-//! container, so it is the one that cannot be inspected.
+//! Finds the container that Docker is starting, while it has not even saved a network namespace for
+//! it: the engine locks that container, so it is the one that cannot be inspected.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ const MAX_CONCURRENT: usize = 16;
 pub(crate) async fn locked_among(docker: &str, mut ids: BTreeSet<String>) -> BTreeSet<String> {
     // Time a request that needs no lock, so that the timeout grows with the load of the engine.
     let began = Instant::now();
-    let _ = lookup::list(docker, lookup::Selection::Running).await;
+    let _ = lookup::list(docker, lookup::ContainerSelection::Running).await;
     let patience = SILENCE * 3 + began.elapsed() * 10;
 
     let answers = stream::iter(ids.clone())

@@ -1,7 +1,9 @@
-//! All that weave knows about Docker beyond its API and its plugin protocol, as Docker 20.10 to 28 behave.
+//! All that weave knows about Docker beyond its API and its plugin protocol, as Docker 20.10 to 28
+//! behave.
 //!
-//! The API doesn't describe a container that is starting, and is silent while the engine itself starts. But network policy has to
-//! apply before the first packet. [`verify`] finds an engine that has changed its files.
+//! The API doesn't describe a container that is starting, and is silent while the engine itself
+//! starts. But network policy has to apply before the first packet. [`verify`] finds an engine that
+//! has changed its files.
 
 mod database;
 mod locks;
@@ -15,7 +17,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Map, Value};
 use weave_containers::ContainerId;
 use weave_linux::file_lease::FileLease;
-use weave_linux::problems::Feature;
+use weave_linux::problems::ContainerFeature;
 use weave_types::file::read_json;
 
 pub(crate) use self::database::{
@@ -28,8 +30,9 @@ use crate::DockerContainer;
 const CONFIG: &str = "config.v2.json";
 const HOST_CONFIG: &str = "hostconfig.json";
 
-/// The feature that identifies a container before it runs, so that network policy applies to its first packet.
-pub(crate) const EARLY_RULES: Feature = Feature {
+/// The feature that identifies a container before it runs, so that network policy applies to its
+/// first packet.
+pub(crate) const EARLY_RULES: ContainerFeature = ContainerFeature {
     effect: "network policy applies only after the start, and no sandbox can start on this host",
     advice: "let the daemon read Docker's data directory; if it can, this version of Docker needs a newer weave",
 };
@@ -55,7 +58,8 @@ fn data_root(directory: &Path) -> Option<&Path> {
     directory.parent()?.parent()
 }
 
-/// Reads the files in the directory of a container, which differ little from the answer of the API. They lack the image.
+/// Reads the files in the directory of a container, which differ little from the answer of the API.
+/// They lack the image.
 fn description(directory: &Path) -> Option<DockerContainer> {
     let mut config: Map<String, Value> = read_json(&directory.join(CONFIG))?;
     let id = config.remove("ID")?;
@@ -78,8 +82,8 @@ fn description(directory: &Path) -> Option<DockerContainer> {
     Some(found)
 }
 
-/// Describes a container by the files in its directory, if it runs. After a power failure the files still say that it
-/// does, so the process is checked.
+/// Describes a container by the files in its directory, if it runs. After a power failure the files
+/// still say that it does, so the process is checked.
 pub(crate) fn running_container(id: &ContainerId, directory: &Path) -> Option<DockerContainer> {
     description(directory)
         .filter(|found| found.id == id.as_str() && found.open(id.as_str()).is_ok())
@@ -90,9 +94,11 @@ pub(crate) fn write_time(directory: &Path) -> Option<SystemTime> {
     directory.join(CONFIG).metadata().ok()?.modified().ok()
 }
 
-/// Makes an engine before Docker 28 wait once it has made a container's interfaces, until this is dropped.
+/// Makes an engine before Docker 28 wait once it has made a container's interfaces, until this is
+/// dropped.
 ///
-/// The engine then opens the file on which it mounts the namespace, and this is a lease on that file.
+/// The engine then opens the file on which it mounts the namespace, and this is a lease on that
+/// file.
 pub(crate) struct StartDelay {
     lease: FileLease,
     path: PathBuf,
@@ -129,7 +135,8 @@ impl Drop for StartDelay {
     }
 }
 
-/// Checks that the files of the engine at `docker` say the same about a running container as its API.
+/// Checks that the files of the engine at `docker` say the same about a running container as its
+/// API.
 pub(crate) async fn verify(
     data_roots: BTreeSet<PathBuf>,
     docker: &str,

@@ -1,4 +1,5 @@
-//! Finds the containers that Docker is starting on a network. It doesn't tell an IPAM driver which one asks for an address.
+//! Finds the containers that Docker is starting on a network. It doesn't tell an IPAM driver which
+//! one asks for an address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,7 +27,8 @@ pub(crate) struct NetworkFilter {
     pub(crate) connected: BTreeSet<String>,
 }
 
-/// Returns the containers of a network that have a namespace, but don't run yet. Their `netns_path` is set.
+/// Returns the containers of a network that have a namespace, but don't run yet. Their `netns_path`
+/// is set.
 ///
 /// Blocks while it reads the files below the engine's data directory `root`.
 pub(crate) fn with_namespace(root: &Path, network: &NetworkFilter) -> Result<Vec<DockerContainer>> {
@@ -89,13 +91,15 @@ pub(crate) fn namespace_path(sandbox: &str) -> String {
     format!("{}/{sandbox:.KEY_LENGTH$}", directory.display())
 }
 
-/// Describes the container with this directory, if it is on the network and lacks its endpoint because it doesn't run.
+/// Describes the container with this directory, if it is on the network and lacks its endpoint
+/// because it doesn't run.
 fn waiting(directory: &Path, network: &NetworkFilter) -> Option<DockerContainer> {
     if network.connected.contains(directory.file_name()?.to_str()?) {
         return None;
     }
 
-    // Most containers are on other networks, and need not be parsed. A user may have named the network by a short ID.
+    // Most containers are on other networks, and need not be parsed. A user may have named the
+    // network by a short ID.
     let text = fs::read(directory.join(CONFIG)).ok()?;
     let quoted_id = format!("\"{:.4}", network.id);
     if memmem::find(&text, network.name.as_bytes()).is_none()
@@ -128,7 +132,8 @@ fn mounted_namespaces() -> BTreeMap<String, String> {
     mounted
 }
 
-/// Returns the file name and the path of a namespace of Docker in one line of `mountinfo` (proc_pid_mountinfo(5)).
+/// Returns the file name and the path of a namespace of Docker in one line of `mountinfo`
+/// (proc_pid_mountinfo(5)).
 fn sandbox_mount(line: &str) -> Option<(&str, &str)> {
     let mut fields = line.split(' ').skip(3);
     let is_namespace = fields.next()?.starts_with("net:");

@@ -1,6 +1,8 @@
 //! Executes the steps that only a start on a named network has.
 //!
-//! On a named network, Docker creates the veth itself and attaches it to its own bridge. An `Adoption` finds that veth and the container that gets it, and then moves the veth to the weave bridge.
+//! On a named network, Docker creates the veth itself and attaches it to its own bridge. An
+//! `VethAdoption` finds that veth and the container that gets it, and then moves the veth to the
+//! weave bridge.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,50 +12,51 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use weave_containers::{AddressRequest, ContainerId, Refusal, StartingContainer};
-use weave_endpoints::{Endpoints, Record, Request, Runtime, Slot, Wanted};
-use weave_linux::container_guard::Guard;
+use weave_containers::{AddressRequest, ContainerId, StartRefusal, StartingContainer};
+use weave_endpoints::{EndpointSlot, Endpoints, InterfaceRequest, Record, Runtime, Wanted};
+use weave_linux::container_guard::ContainerGuard;
 use weave_linux::link::Link;
 use weave_linux::named_bridge::veth;
 use weave_linux::netns::HOST_ROOT;
 use weave_linux::{Mac, Netlink, Netns, plugin_pair};
-use weave_names::containers::Asker;
+use weave_names::containers::DnsClient;
 use weave_types::address::Cidr;
 
 use super::DockerHost;
 use crate::DockerContainer;
 use crate::internals;
 use crate::internals::starting::{self, NetworkFilter};
-use crate::plugin::options::Known;
+use crate::plugin::options::DockerNetworkRecord;
 
 /// Interval at which Docker's progress is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Time within which Docker makes the veth and gives it to a container. After that, the container's first update adopts it.
+/// Time within which Docker makes the veth and gives it to a container. After that, the container's
+/// first update adopts it.
 const VETH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// State that is shared by the steps of one start on a named network.
 #[derive(Clone)]
-pub(super) struct Adoption {
+pub(super) struct VethAdoption {
     host: Arc<DockerHost>,
     request: AddressRequest,
-    network: Known,
+    network: DockerNetworkRecord,
     /// The engine's data directory.
     data_root: PathBuf,
     /// Interface index of Docker's bridge.
     bridge: u32,
-    /// Lock of the network, until the veth is claimed. Docker makes one endpoint of a network at a time, so the next veth is
-    /// this endpoint's as long as no other request gets its answer.
-    turn: Option<Arc<Slot>>,
+    /// Lock of the network, until the veth is claimed. Docker makes one endpoint of a network at a
+    /// time, so the next veth is this endpoint's as long as no other request gets its answer.
+    turn: Option<Arc<EndpointSlot>>,
     /// Interface indices of the veths that were on the bridge before.
     earlier_veths: BTreeSet<u32>,
     /// Containers that have a namespace, and don't run yet.
-    starting: Vec<Candidate>,
+    starting: Vec<CandidateContainer>,
     veth: Option<Link>,
 }
 
 /// Starting container that the address request may be for.
 #[derive(Clone)]
-struct Candidate {
+struct CandidateContainer {
     container: DockerContainer,
     facts: StartingContainer,
     ns: Netns,
@@ -65,17 +68,18 @@ pub(super) fn starting_key(container: &str) -> String {
 }
 
 /// Waits until no other endpoint of the network with this subnet looks for its veth.
-pub(super) async fn take_turn(endpoints: &Endpoints, subnet: Cidr) -> Slot {
+pub(super) async fn take_turn(endpoints: &Endpoints, subnet: Cidr) -> EndpointSlot {
     endpoints.lock(&format!("veths:{}", subnet.network())).await
 }
 
-/// Moves Docker's veth to the weave bridge, as the port for these addresses. Returns once the port has its rules, and is up.
+/// Moves Docker's veth to the weave bridge, as the port for these addresses. Returns once the port
+/// has its rules, and is up.
 pub(super) async fn adopt(
     endpoints: &Endpoints,
     veth: Link,
     address: Cidr,
     mac: Mac,
-    container: weave_endpoints::Container,
+    container: weave_endpoints::EndpointContainer,
 ) -> Result<(), weave_endpoints::Error> {
     let port = plugin_pair::port(&veth::endpoint_id(address.addr.into()));
 
@@ -104,7 +108,7 @@ pub(super) async fn adopt(
     };
     record.interface.mac = Some(mac);
 
-    let request = Request {
+    let request = InterfaceRequest {
         veth: Some(veth),
         wanted: vec![Wanted::Exact(address.into())],
         ..record.into()
@@ -114,7 +118,7 @@ pub(super) async fn adopt(
     Ok(())
 }
 
-impl Adoption {
+impl VethAdoption {
     pub(super) fn new(host: Arc<DockerHost>, request: AddressRequest) -> Self {
         Self {
             network: host.networks.get(&request.network_id).unwrap_or_default(),
@@ -190,7 +194,7 @@ impl Adoption {
             // Docker may have given up on this one meanwhile.
             if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &container.netns_path) {
                 let facts = self.facts_about(&container);
-                self.starting.push(Candidate {
+                self.starting.push(CandidateContainer {
                     container,
                     facts,
                     ns,
@@ -205,7 +209,8 @@ impl Adoption {
             .collect())
     }
 
-    /// Finds the containers without a namespace that Docker is starting, as far as they could be refused.
+    /// Finds the containers without a namespace that Docker is starting, as far as they could be
+    /// refused.
     pub(super) async fn find_hidden(&self, is_api_serving: bool) -> Result<Vec<StartingContainer>> {
         let (root, filter) = (self.data_root.clone(), self.filter().await);
         let stopped = spawn_blocking(move || starting::stopped(&root, &filter)).await??;
@@ -235,7 +240,7 @@ impl Adoption {
     }
 
     fn facts_about(&self, container: &DockerContainer) -> StartingContainer {
-        let mut described = weave_endpoints::Container {
+        let mut described = weave_endpoints::EndpointContainer {
             name: container.name.clone(),
             ..Default::default()
         };
@@ -256,7 +261,8 @@ impl Adoption {
         StartingContainer {
             id: ContainerId::new(&container.id),
             name: container.name.clone(),
-            // The API is silent while Docker restarts its containers, but this field has come with the same release.
+            // The API is silent while Docker restarts its containers, but this field has come with
+            // the same release.
             gets_namespace_first: container
                 .endpoints
                 .iter()
@@ -271,27 +277,28 @@ impl Adoption {
         }
     }
 
-    fn objection_to(&self, container: &DockerContainer) -> Option<Refusal> {
+    fn objection_to(&self, container: &DockerContainer) -> Option<StartRefusal> {
         if let Some(service) = container.unplaced_service() {
-            return Some(Refusal::Unplaced(service.clone()));
+            return Some(StartRefusal::Unplaced(service.clone()));
         }
 
         if let Some(obstacle) = container.sandbox_obstacle() {
-            return Some(Refusal::Obstacle(obstacle));
+            return Some(StartRefusal::Obstacle(obstacle));
         }
 
         let error = container.bandwidth().err()?;
-        Some(Refusal::Unlimited(error.to_string()))
+        Some(StartRefusal::Unlimited(error.to_string()))
     }
 
-    /// Closes each container with rules. Network policy opens its interfaces once their ports have their filters.
+    /// Closes each container with rules. Network policy opens its interfaces once their ports have
+    /// their filters.
     pub(super) async fn guard_starting(&self) -> Result<()> {
         for candidate in self
             .starting
             .iter()
             .filter(|candidate| candidate.facts.is_restricted)
         {
-            let guard = Guard {
+            let guard = ContainerGuard {
                 interfaces: BTreeSet::new(),
                 is_sandbox: candidate.container.is_sandbox(),
                 limits_lookups: candidate.facts.limits_lookups,
@@ -303,10 +310,14 @@ impl Adoption {
     }
 
     pub(super) async fn serve_starting(&self) {
-        for Candidate { container, ns, .. } in &self.starting {
+        for CandidateContainer { container, ns, .. } in &self.starting {
             // The step that serves the container's own endpoint reports a failure.
             let key = starting_key(&container.id);
-            let _ = self.host.dns.serve(&key, ns.clone(), Asker::Unknown).await;
+            let _ = self
+                .host
+                .dns
+                .serve(&key, ns.clone(), DnsClient::Unknown)
+                .await;
         }
     }
 
@@ -337,7 +348,8 @@ impl Adoption {
         }
     }
 
-    /// Describes the container that gets the veth. Its `netns_path` is set, but nothing may be mounted there yet.
+    /// Describes the container that gets the veth. Its `netns_path` is set, but nothing may be
+    /// mounted there yet.
     pub(super) async fn find_owner(&mut self) -> Result<DockerContainer> {
         let waited = timeout(VETH_TIMEOUT, self.wait_for_owner()).await;
         self.starting.clear();
@@ -357,7 +369,8 @@ impl Adoption {
                 bail!("Docker has removed the interface");
             };
 
-            // Docker 28 creates the veth inside the container. Older engines save the endpoint first, and move the veth later.
+            // Docker 28 creates the veth inside the container. Older engines save the endpoint
+            // first, and move the veth later.
             let owner = match veth.peer_nsid {
                 Some(nsid) => self.owner_of_namespace(nsid).await?,
                 None => self.saved_owner().await?,
@@ -399,7 +412,7 @@ impl Adoption {
     }
 
     /// Adopts the veth for its container.
-    pub(super) async fn adopt(&self, container: weave_endpoints::Container) -> Result<()> {
+    pub(super) async fn adopt(&self, container: weave_endpoints::EndpointContainer) -> Result<()> {
         let veth = self.veth.clone().context("the interface is unknown")?;
         let AddressRequest { address, mac, .. } = self.request;
 

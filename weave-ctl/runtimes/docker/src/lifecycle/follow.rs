@@ -5,27 +5,27 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 use weave_api_types::Notice;
-use weave_containers::{ContainerId, Event};
+use weave_containers::{ContainerId, TrackerEvent};
 use weave_linux::problems;
 use weave_node::ContainerLife;
 
 use super::{DockerHost, LifecycleHandle};
 use crate::events::{self, EngineEvent};
-use crate::plugin::network::{self, Keeper, Problem};
+use crate::plugin::network::{self, WeaveNetworkKeeper, WeaveNetworkProblem};
 use crate::{DockerError, availability};
 
 /// Pause between checks whether the engine answers, and has the network `weave`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Reader of one engine's events.
-pub(crate) struct Follower {
+pub(crate) struct EngineFollower {
     host: Arc<DockerHost>,
     lifecycle: LifecycleHandle,
     /// Asks for the next check of the network `weave` at once.
     check_now: Notify,
 }
 
-impl Follower {
+impl EngineFollower {
     pub(crate) fn new(host: Arc<DockerHost>, lifecycle: LifecycleHandle) -> Self {
         Self {
             host,
@@ -34,8 +34,13 @@ impl Follower {
         }
     }
 
-    /// Runs until it is dropped. `first_check` is notified when the network has been checked for the first time.
-    pub(crate) async fn run(self, keeper: Option<Keeper>, first_check: oneshot::Sender<()>) {
+    /// Runs until it is dropped. `first_check` is notified when the network has been checked for
+    /// the first time.
+    pub(crate) async fn run(
+        self,
+        keeper: Option<WeaveNetworkKeeper>,
+        first_check: oneshot::Sender<()>,
+    ) {
         let host = &self.host;
         let events = events::watch(
             &host.docker,
@@ -53,7 +58,7 @@ impl Follower {
                 self.on_connected(running, is_first).await
             }
             EngineEvent::Container { id, change } => {
-                self.lifecycle.send(Event::Container { id, change })
+                self.lifecycle.send(TrackerEvent::Container { id, change })
             }
             EngineEvent::NetworkCreated => self.host.networks.list_changed.notify_one(),
             EngineEvent::NetworkRemoved => {
@@ -62,7 +67,7 @@ impl Follower {
             }
             EngineEvent::Disconnected => {
                 availability::set_serving(false);
-                self.lifecycle.send(Event::EngineDisconnected);
+                self.lifecycle.send(TrackerEvent::EngineDisconnected);
             }
         }
     }
@@ -70,22 +75,28 @@ impl Follower {
     async fn on_connected(&self, ids: Vec<String>, first: bool) {
         let running = ids.iter().map(ContainerId::new).collect();
 
-        // The node releases the resources of all containers that are not listed. The call fails only if the daemon is stopping.
+        // The node releases the resources of all containers that are not listed. The call fails
+        // only if the daemon is stopping.
         let control = self.host.endpoints.control();
         let _ = control.tell(ContainerLife::Running { ids, first }).await;
 
         availability::set_serving(true);
         control.host.policy().preload();
 
-        self.lifecycle.send(Event::EngineConnected { running });
+        self.lifecycle
+            .send(TrackerEvent::EngineConnected { running });
         self.check_now.notify_one();
     }
 
-    /// Checks the engine and its network `weave` at intervals. A silent stream of events doesn't show that Docker hangs,
-    /// but the time limit of a request does.
-    async fn keep_network(&self, mut keeper: Option<Keeper>, first_check: oneshot::Sender<()>) {
+    /// Checks the engine and its network `weave` at intervals. A silent stream of events doesn't
+    /// show that Docker hangs, but the time limit of a request does.
+    async fn keep_network(
+        &self,
+        mut keeper: Option<WeaveNetworkKeeper>,
+        first_check: oneshot::Sender<()>,
+    ) {
         if !self.check(keeper.as_mut()).await {
-            self.lifecycle.send(Event::EngineAbsent);
+            self.lifecycle.send(TrackerEvent::EngineAbsent);
         }
 
         // The daemon waits for this only briefly.
@@ -98,7 +109,7 @@ impl Follower {
     }
 
     /// Returns whether the engine answers, and brings the network up to date if so.
-    async fn check(&self, keeper: Option<&mut Keeper>) -> bool {
+    async fn check(&self, keeper: Option<&mut WeaveNetworkKeeper>) -> bool {
         if network::check(&self.host.docker).await.is_err() {
             return false;
         }
@@ -111,10 +122,10 @@ impl Follower {
     }
 }
 
-fn report(outcome: Result<(), Problem>) {
+fn report(outcome: Result<(), WeaveNetworkProblem>) {
     match outcome {
         Ok(()) => drop(problems::set_notice(network::NAME, None)),
-        Err(Problem::Docker(DockerError::Unreachable(error))) => {
+        Err(WeaveNetworkProblem::Docker(DockerError::Unreachable(error))) => {
             tracing::debug!(%error, "Docker is unreachable")
         }
         Err(problem) => {

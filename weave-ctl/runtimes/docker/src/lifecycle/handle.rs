@@ -5,25 +5,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, oneshot};
 use weave_containers::{
-    AddressRequest, Admission, Answer, CallId, ContainerId, EndpointId, Event, JoinRequest, Refusal,
+    AddressRequest, CallAnswer, CallId, ContainerId, EndpointId, JoinAdmission, JoinRequest,
+    StartRefusal, TrackerEvent,
 };
 
-use crate::proxy::Failure;
+use crate::proxy::ProxyFailure;
 
 /// Event for the tracker.
-pub(crate) struct Message {
-    pub(crate) event: Event,
+pub(crate) struct TrackerMessage {
+    pub(crate) event: TrackerEvent,
     /// Receiver of the answer, if the event is a call.
-    pub(crate) reply: Option<(CallId, oneshot::Sender<Answer>)>,
+    pub(crate) reply: Option<(CallId, oneshot::Sender<CallAnswer>)>,
 }
 
-/// Queue of the tracker's task. It needs no limit, because that task waits only for the node's queue, as do the senders.
-pub(crate) type Inbox = mpsc::UnboundedReceiver<Message>;
+/// Queue of the tracker's task. It needs no limit, because that task waits only for the node's
+/// queue, as do the senders.
+pub(crate) type Inbox = mpsc::UnboundedReceiver<TrackerMessage>;
 
 /// Sender of events. Clones share the queue.
 #[derive(Clone)]
 pub(crate) struct LifecycleHandle {
-    queue: mpsc::UnboundedSender<Message>,
+    queue: mpsc::UnboundedSender<TrackerMessage>,
     next_call: Arc<AtomicU64>,
 }
 
@@ -32,12 +34,12 @@ struct ContainerCall {
     handle: LifecycleHandle,
     call: CallId,
     container: ContainerId,
-    answer: oneshot::Receiver<Answer>,
+    answer: oneshot::Receiver<CallAnswer>,
 }
 
 impl Drop for ContainerCall {
     fn drop(&mut self) {
-        self.handle.send(Event::CallWithdrawn {
+        self.handle.send(TrackerEvent::CallWithdrawn {
             call: self.call,
             container: self.container.clone(),
         });
@@ -56,16 +58,19 @@ impl LifecycleHandle {
     }
 
     /// Passes on an event. Does nothing once the task has ended.
-    pub(crate) fn send(&self, event: Event) {
-        let _ = self.queue.send(Message { event, reply: None });
+    pub(crate) fn send(&self, event: TrackerEvent) {
+        let _ = self.queue.send(TrackerMessage { event, reply: None });
     }
 
-    fn call(&self, event_for: impl FnOnce(CallId) -> Event) -> (CallId, oneshot::Receiver<Answer>) {
+    fn call(
+        &self,
+        event_for: impl FnOnce(CallId) -> TrackerEvent,
+    ) -> (CallId, oneshot::Receiver<CallAnswer>) {
         let call = CallId(self.next_call.fetch_add(1, Ordering::Relaxed));
         let (reply, answer) = oneshot::channel();
 
         // If the task has ended, the reply is dropped, which wakes the caller.
-        let _ = self.queue.send(Message {
+        let _ = self.queue.send(TrackerMessage {
             event: event_for(call),
             reply: Some((call, reply)),
         });
@@ -76,7 +81,7 @@ impl LifecycleHandle {
     fn call_about(
         &self,
         id: &str,
-        event_for: impl FnOnce(CallId, ContainerId) -> Event,
+        event_for: impl FnOnce(CallId, ContainerId) -> TrackerEvent,
     ) -> ContainerCall {
         let container = ContainerId::new(id);
         let (call, answer) = self.call(|call| event_for(call, container.clone()));
@@ -90,52 +95,65 @@ impl LifecycleHandle {
     }
 
     /// Handles Docker's call `Join`. Returns `None` if the daemon is ending.
-    pub(crate) async fn join(&self, request: JoinRequest) -> Option<Result<Admission, Refusal>> {
-        self.admission(|call| Event::Join { call, request }).await
+    pub(crate) async fn join(
+        &self,
+        request: JoinRequest,
+    ) -> Option<Result<JoinAdmission, StartRefusal>> {
+        self.admission(|call| TrackerEvent::Join { call, request })
+            .await
     }
 
-    /// Handles Docker's call `RequestAddress` on a named network. Returns `None` if the daemon is ending.
+    /// Handles Docker's call `RequestAddress` on a named network. Returns `None` if the daemon is
+    /// ending.
     pub(crate) async fn request_address(
         &self,
         request: AddressRequest,
-    ) -> Option<Result<Admission, Refusal>> {
-        self.admission(|call| Event::RequestAddress { call, request })
+    ) -> Option<Result<JoinAdmission, StartRefusal>> {
+        self.admission(|call| TrackerEvent::RequestAddress { call, request })
             .await
     }
 
     async fn admission(
         &self,
-        event_for: impl FnOnce(CallId) -> Event,
-    ) -> Option<Result<Admission, Refusal>> {
+        event_for: impl FnOnce(CallId) -> TrackerEvent,
+    ) -> Option<Result<JoinAdmission, StartRefusal>> {
         let (_, answer) = self.call(event_for);
 
         match answer.await {
-            Ok(Answer::Join(result)) => Some(result),
+            Ok(CallAnswer::Join(result)) => Some(result),
             _ => None,
         }
     }
 
     /// Handles Docker's call `EndpointOperInfo`.
     pub(crate) async fn endpoint_info(&self, endpoint: EndpointId) {
-        let (_, answer) = self.call(|call| Event::EndpointInfo { call, endpoint });
+        let (_, answer) = self.call(|call| TrackerEvent::EndpointInfo { call, endpoint });
         let _ = answer.await;
     }
 
     /// Waits until no starting container needs this daemon.
     pub(crate) async fn wait_for_starts(&self) {
-        let (_, answer) = self.call(Event::AwaitStarts);
+        let (_, answer) = self.call(TrackerEvent::AwaitStarts);
         let _ = answer.await;
     }
 
     /// Registers a client that is about to start the container with this full ID.
     #[must_use]
     pub(crate) fn expect_start(&self, id: &str) -> PendingStart {
-        PendingStart(self.call_about(id, |call, container| Event::ProxyStart { call, container }))
+        PendingStart(
+            self.call_about(id, |call, container| TrackerEvent::ProxyStart {
+                call,
+                container,
+            }),
+        )
     }
 
     /// Waits until the container with this full ID has neither a pending start nor an update.
     pub(crate) async fn wait_until_idle(&self, id: &str) {
-        let mut call = self.call_about(id, |call, container| Event::AwaitIdle { call, container });
+        let mut call = self.call_about(id, |call, container| TrackerEvent::AwaitIdle {
+            call,
+            container,
+        });
         let _ = (&mut call.answer).await;
     }
 }
@@ -145,15 +163,15 @@ impl PendingStart {
     ///
     /// # Errors
     /// The reason why the container could not be attached.
-    pub(crate) async fn wait_for_attachment(mut self) -> Result<(), Failure> {
-        self.0.handle.send(Event::ProxyStartConfirmed {
+    pub(crate) async fn wait_for_attachment(mut self) -> Result<(), ProxyFailure> {
+        self.0.handle.send(TrackerEvent::ProxyStartConfirmed {
             call: self.0.call,
             container: self.0.container.clone(),
         });
 
         match (&mut self.0.answer).await {
-            Ok(Answer::Attachment(result)) => result.map_err(Failure::Other),
-            _ => Err(Failure::Other("weave is stopping".to_owned())),
+            Ok(CallAnswer::Attachment(result)) => result.map_err(ProxyFailure::Other),
+            _ => Err(ProxyFailure::Other("weave is stopping".to_owned())),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Carries out what the [`ContainerTracker`] decides about Docker's containers.
 //!
-//! One task owns the tracker. The engine's events (`follow`), the plugin's calls and the API proxy reach it through a
-//! [`LifecycleHandle`]. Each step of a start (`start`) or of an update (`update`) runs in a task of its own, so a slow
-//! container delays no other.
+//! One task owns the tracker. The engine's events (`follow`), the plugin's calls and the API proxy
+//! reach it through a [`LifecycleHandle`]. Each step of a start (`start`) or of an update
+//! (`update`) runs in a task of its own, so a slow container delays no other.
 
 mod adoption;
 mod follow;
@@ -20,28 +20,29 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use weave_api_types::Notice;
 use weave_containers::{
-    Action, Answer, CallId, ContainerId, ContainerTracker, EndpointId, Event, Failure, FailureKind,
-    RuleProblem, SavedContainer, StartOutcome, StartStep, TrackerConfig, UpdateOutcome, UpdateStep,
+    CallAnswer, CallId, ContainerId, ContainerTracker, EndpointId, FailureKind, RuleProblem,
+    SavedContainer, StartOutcome, StartStep, TrackerAction, TrackerConfig, TrackerEvent,
+    UpdateFailure, UpdateOutcome, UpdateStep,
 };
 use weave_endpoints::Endpoints;
 use weave_linux::link::Link;
 use weave_linux::problems;
 use weave_linux::ticks;
 use weave_names::entry::Readiness;
-use weave_node::Input;
+use weave_node::NodeInput;
 use weave_policy::world::World;
 use weave_types::Now;
 use weave_types::address::Cidr;
 
-pub(crate) use self::follow::Follower;
-pub(crate) use self::handle::{Inbox, LifecycleHandle, Message, PendingStart};
+pub(crate) use self::follow::EngineFollower;
+pub(crate) use self::handle::{Inbox, LifecycleHandle, PendingStart, TrackerMessage};
 use self::start::StartJob;
 use self::update::UpdateJob;
 use crate::inspect::NetworkEndpoint;
 use crate::options::ProxyOptions;
 use crate::plugin::container_dns::ContainerDns;
-use crate::plugin::options::{FILE_NAME, Networks};
-use crate::service::Settings;
+use crate::plugin::options::{DockerNetworkStore, FILE_NAME};
+use crate::service::DockerSettings;
 use crate::{internals, lookup};
 
 /// Prefix of the keys in the store, which the container's ID follows.
@@ -52,7 +53,7 @@ const MAX_INSPECTIONS: usize = 16;
 /// The parts of the daemon with which steps do their work.
 pub(crate) struct DockerHost {
     pub(crate) endpoints: Endpoints,
-    pub(crate) networks: Arc<Networks>,
+    pub(crate) networks: Arc<DockerNetworkStore>,
     pub(crate) dns: ContainerDns,
     /// Address of the engine; empty if the daemon follows none.
     pub(crate) docker: String,
@@ -63,10 +64,12 @@ pub(crate) struct DockerHost {
 }
 
 impl DockerHost {
-    pub(crate) fn new(endpoints: Endpoints, settings: &Settings, dns: ContainerDns) -> Self {
+    pub(crate) fn new(endpoints: Endpoints, settings: &DockerSettings, dns: ContainerDns) -> Self {
         Self {
             endpoints,
-            networks: Arc::new(Networks::load(settings.paths.data_dir.join(FILE_NAME))),
+            networks: Arc::new(DockerNetworkStore::load(
+                settings.paths.data_dir.join(FILE_NAME),
+            )),
             dns,
             docker: settings.api.clone(),
             proxy: settings.proxy.clone(),
@@ -86,7 +89,8 @@ impl DockerHost {
             .clone()
     }
 
-    /// Makes Docker's bridge the gateway of the named network with this address, and returns the bridge.
+    /// Makes Docker's bridge the gateway of the named network with this address, and returns the
+    /// bridge.
     async fn open_gateway(&self, address: Cidr) -> anyhow::Result<Link> {
         let control = self.endpoints.control();
         let networks = control.node.networks();
@@ -115,13 +119,13 @@ impl DockerHost {
 }
 
 /// Start or update, with what its steps have found so far.
-struct Job<T> {
+struct LifecycleJob<T> {
     state: T,
     /// Task of the step in progress.
     step: Option<AbortHandle>,
 }
 
-impl<T> Job<T> {
+impl<T> LifecycleJob<T> {
     fn new(state: T) -> Self {
         Self { state, step: None }
     }
@@ -131,7 +135,7 @@ impl<T> Job<T> {
     }
 }
 
-impl<T> Drop for Job<T> {
+impl<T> Drop for LifecycleJob<T> {
     fn drop(&mut self) {
         if let Some(step) = &self.step {
             step.abort();
@@ -140,7 +144,7 @@ impl<T> Drop for Job<T> {
 }
 
 /// Result of a background task.
-enum Finished {
+enum FinishedTask {
     StartStep {
         job: Box<StartJob>,
         outcome: StartOutcome,
@@ -153,7 +157,7 @@ enum Finished {
         write_times: WriteTimes,
         running: Vec<ContainerId>,
     },
-    Other(Event),
+    Other(TrackerEvent),
 }
 
 /// Time at which the engine last wrote the description of each container.
@@ -163,11 +167,11 @@ type WriteTimes = BTreeMap<ContainerId, SystemTime>;
 pub(crate) struct Lifecycle {
     host: Arc<DockerHost>,
     tracker: ContainerTracker,
-    replies: BTreeMap<CallId, oneshot::Sender<Answer>>,
-    starts: BTreeMap<EndpointId, Job<StartJob>>,
-    updates: BTreeMap<ContainerId, Job<UpdateJob>>,
+    replies: BTreeMap<CallId, oneshot::Sender<CallAnswer>>,
+    starts: BTreeMap<EndpointId, LifecycleJob<StartJob>>,
+    updates: BTreeMap<ContainerId, LifecycleJob<UpdateJob>>,
     write_times: WriteTimes,
-    tasks: JoinSet<Finished>,
+    tasks: JoinSet<FinishedTask>,
 }
 
 impl Lifecycle {
@@ -210,7 +214,7 @@ impl Lifecycle {
                 Some(joined) = self.tasks.join_next_with_id() => {
                     joined.ok().and_then(|(task, finished)| self.collect(task, finished))
                 }
-                () = sleep_until(self.tracker.next_deadline()) => Some(Event::Timeout),
+                () = sleep_until(self.tracker.next_deadline()) => Some(TrackerEvent::Timeout),
             };
 
             if let Some(event) = event {
@@ -223,22 +227,23 @@ impl Lifecycle {
         }
     }
 
-    fn accept(&mut self, message: Message) -> Event {
+    fn accept(&mut self, message: TrackerMessage) -> TrackerEvent {
         if let Some((call, reply)) = message.reply {
             self.replies.insert(call, reply);
         }
 
-        if let Event::CallWithdrawn { call, .. } = &message.event {
+        if let TrackerEvent::CallWithdrawn { call, .. } = &message.event {
             self.replies.remove(call);
         }
 
         message.event
     }
 
-    /// Turns the result of a task into an event. Returns `None` for a step whose job has been ended in the meantime.
-    fn collect(&mut self, task: tokio::task::Id, finished: Finished) -> Option<Event> {
+    /// Turns the result of a task into an event. Returns `None` for a step whose job has been ended
+    /// in the meantime.
+    fn collect(&mut self, task: tokio::task::Id, finished: FinishedTask) -> Option<TrackerEvent> {
         match finished {
-            Finished::StartStep { job, outcome } => {
+            FinishedTask::StartStep { job, outcome } => {
                 let endpoint = job.endpoint.clone();
                 let current = self
                     .starts
@@ -246,9 +251,9 @@ impl Lifecycle {
                     .filter(|current| current.is_running(task))?;
                 current.state = *job;
 
-                Some(Event::StartStepFinished { endpoint, outcome })
+                Some(TrackerEvent::StartStepFinished { endpoint, outcome })
             }
-            Finished::UpdateStep { job, outcome } => {
+            FinishedTask::UpdateStep { job, outcome } => {
                 let container = job.id.clone();
                 let current = self
                     .updates
@@ -256,56 +261,56 @@ impl Lifecycle {
                     .filter(|current| current.is_running(task))?;
                 current.state = job;
 
-                Some(Event::UpdateStepFinished { container, outcome })
+                Some(TrackerEvent::UpdateStepFinished { container, outcome })
             }
-            Finished::Scan {
+            FinishedTask::Scan {
                 write_times,
                 running,
             } => {
                 self.write_times = write_times;
 
-                Some(Event::FilesScanned(running))
+                Some(TrackerEvent::FilesScanned(running))
             }
-            Finished::Other(event) => Some(event),
+            FinishedTask::Other(event) => Some(event),
         }
     }
 
-    async fn perform(&mut self, action: Action) {
+    async fn perform(&mut self, action: TrackerAction) {
         let node = &self.host.endpoints.control().node;
 
         tracing::trace!(?action, "life cycle of a container");
 
         match action {
-            Action::BeginAdoption(request) => {
+            TrackerAction::BeginAdoption(request) => {
                 let endpoint = request.endpoint.clone();
                 let job = StartJob::of_address_request(Arc::clone(&self.host), request);
-                self.starts.insert(endpoint, Job::new(job));
+                self.starts.insert(endpoint, LifecycleJob::new(job));
             }
-            Action::BeginStart(request) => {
+            TrackerAction::BeginStart(request) => {
                 let job = StartJob::of_join(Arc::clone(&self.host), &request);
-                self.starts.insert(request.endpoint, Job::new(job));
+                self.starts.insert(request.endpoint, LifecycleJob::new(job));
             }
-            Action::Start { endpoint, step } => self.spawn_start_step(endpoint, step),
-            Action::EndStart(endpoint) => drop(self.starts.remove(&endpoint)),
-            Action::Update { container, step } => self.spawn_update_step(container, step),
-            Action::EndUpdate(container) => drop(self.updates.remove(&container)),
+            TrackerAction::Start { endpoint, step } => self.spawn_start_step(endpoint, step),
+            TrackerAction::EndStart(endpoint) => drop(self.starts.remove(&endpoint)),
+            TrackerAction::Update { container, step } => self.spawn_update_step(container, step),
+            TrackerAction::EndUpdate(container) => drop(self.updates.remove(&container)),
 
-            Action::ListContainers => {
+            TrackerAction::ListContainers => {
                 self.tasks.spawn(list_containers(Arc::clone(&self.host)));
             }
-            Action::ScanFiles(directories) => {
+            TrackerAction::ScanFiles(directories) => {
                 let earlier = std::mem::take(&mut self.write_times);
                 self.tasks
                     .spawn_blocking(move || scan_files(directories, &earlier));
             }
-            Action::ConnectNow => self.host.connect_now.notify_one(),
+            TrackerAction::ConnectNow => self.host.connect_now.notify_one(),
 
-            Action::Save { container, saved } => {
+            TrackerAction::Save { container, saved } => {
                 let value = saved.and_then(|saved| serde_json::to_value(saved).ok());
-                node.tell(Input::Save(format!("{STORE_PREFIX}{container}"), value))
+                node.tell(NodeInput::Save(format!("{STORE_PREFIX}{container}"), value))
                     .await;
             }
-            Action::SetReady {
+            TrackerAction::SetReady {
                 container,
                 is_ready,
             } => {
@@ -314,20 +319,20 @@ impl Lifecycle {
                 } else {
                     Readiness::Unready
                 };
-                node.tell(Input::Readiness(container.to_string(), readiness))
+                node.tell(NodeInput::Readiness(container.to_string(), readiness))
                     .await;
             }
-            Action::ReleaseQueries => node.zone().write().awaits_docker = false,
+            TrackerAction::ReleaseQueries => node.zone().write().awaits_docker = false,
 
-            Action::ShowRuleProblem { container, problem } => {
+            TrackerAction::ShowRuleProblem { container, problem } => {
                 problems::set_notice(&format!("rules:{container}"), problem.map(rule_notice));
             }
-            Action::ShowFailure { container, failure } => {
+            TrackerAction::ShowFailure { container, failure } => {
                 let notice = failure.map(|failure| failure_notice(&container, &failure));
                 problems::set_notice(container.as_str(), notice);
             }
 
-            Action::Answer { call, answer } => {
+            TrackerAction::Answer { call, answer } => {
                 if let Some(reply) = self.replies.remove(&call) {
                     // The caller may have given up.
                     let _ = reply.send(answer);
@@ -340,25 +345,24 @@ impl Lifecycle {
         let entry = self
             .starts
             .entry(endpoint.clone())
-            .or_insert_with(|| Job::new(StartJob::new(Arc::clone(&self.host), endpoint)));
+            .or_insert_with(|| LifecycleJob::new(StartJob::new(Arc::clone(&self.host), endpoint)));
 
         let mut job = Box::new(entry.state.clone());
         entry.step = Some(self.tasks.spawn(async move {
             let outcome = job.run(step).await;
-            Finished::StartStep { job, outcome }
+            FinishedTask::StartStep { job, outcome }
         }));
     }
 
     fn spawn_update_step(&mut self, container: ContainerId, step: UpdateStep) {
-        let entry = self
-            .updates
-            .entry(container.clone())
-            .or_insert_with(|| Job::new(UpdateJob::new(Arc::clone(&self.host), container)));
+        let entry = self.updates.entry(container.clone()).or_insert_with(|| {
+            LifecycleJob::new(UpdateJob::new(Arc::clone(&self.host), container))
+        });
 
         let mut job = entry.state.clone();
         entry.step = Some(self.tasks.spawn(async move {
             let outcome = job.run(step).await;
-            Finished::UpdateStep { job, outcome }
+            FinishedTask::UpdateStep { job, outcome }
         }));
     }
 }
@@ -374,12 +378,12 @@ async fn sleep_until(deadline: Option<Now>) {
     }
 }
 
-async fn list_containers(host: Arc<DockerHost>) -> Finished {
+async fn list_containers(host: Arc<DockerHost>) -> FinishedTask {
     let list = match lookup::list_by_state(&host.docker).await {
         Ok(list) => list,
         Err(error) => {
             tracing::info!(%error, "cannot list the containers");
-            return Finished::Other(Event::Listed(None));
+            return FinishedTask::Other(TrackerEvent::Listed(None));
         }
     };
 
@@ -390,11 +394,11 @@ async fn list_containers(host: Arc<DockerHost>) -> Finished {
         .collect();
     host.endpoints.docker_has(&all).await;
 
-    Finished::Other(Event::Listed(Some(list)))
+    FinishedTask::Other(TrackerEvent::Listed(Some(list)))
 }
 
 /// Finds the running containers whose descriptions the engine has written since the `earlier` scan.
-fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes) -> Finished {
+fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes) -> FinishedTask {
     let mut write_times = WriteTimes::new();
     let mut running = Vec::new();
 
@@ -412,7 +416,7 @@ fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes)
         write_times.insert(id, time);
     }
 
-    Finished::Scan {
+    FinishedTask::Scan {
         write_times,
         running,
     }
@@ -441,7 +445,7 @@ fn rule_notice(problem: RuleProblem) -> Notice {
     }
 }
 
-fn failure_notice(id: &ContainerId, failure: &Failure) -> Notice {
+fn failure_notice(id: &ContainerId, failure: &UpdateFailure) -> Notice {
     let reason = &failure.reason;
 
     Notice::NotAttached(if failure.kind == FailureKind::EngineSilent {

@@ -1,6 +1,8 @@
 //! Executes each [`StartStep`]. The tracker chooses the steps and their order.
 //!
-//! A start lasts from Docker's request for an endpoint until the container's network is complete. A `StartJob` carries what earlier steps have found, such as the container and its network namespace, to the later ones.
+//! A start lasts from Docker's request for an endpoint until the container's network is complete. A
+//! `StartJob` carries what earlier steps have found, such as the container and its network
+//! namespace, to the later ones.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,21 +15,22 @@ use weave_containers::{
     AddressRequest, ContainerId, EndpointId, JoinRequest, JoiningContainer, Restriction,
     SavedContainer, StartOutcome, StartStep,
 };
-use weave_linux::container_guard::{self, Guard};
+use weave_linux::container_guard::{self, ContainerGuard};
 use weave_linux::link::Link;
 use weave_linux::netns::HOST_ROOT;
 use weave_linux::{NetError, Netlink, Netns, namespaces, plugin_pair, routes};
-use weave_names::containers::Asker;
+use weave_names::containers::DnsClient;
 
 use super::DockerHost;
-use super::adoption::{Adoption, starting_key};
+use super::adoption::{VethAdoption, starting_key};
 use crate::internals::{self, StartDelay};
 use crate::plugin::container_dns::RESOLVER;
-use crate::plugin::finishing::{self, Occasion};
-use crate::plugin::options::Known;
+use crate::plugin::finishing::{self, FinishingTrigger};
+use crate::plugin::options::DockerNetworkRecord;
 use crate::{DockerContainer, availability, lookup};
 
-/// Interval at which an older engine's progress is checked. The first process starts about 0.1 s after its last step.
+/// Interval at which an older engine's progress is checked. The first process starts about 0.1 s
+/// after its last step.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Time after which the interfaces of a container are left to its first update.
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,16 +44,17 @@ pub(super) struct StartJob {
     port: String,
     /// File on which Docker mounts the network namespace.
     namespace_path: String,
-    network: Known,
+    network: DockerNetworkRecord,
     container: Option<Arc<DockerContainer>>,
     /// Namespaces that were found through the container's processes, before Docker mounted one.
     unmounted: Vec<Netns>,
     delay: Option<Arc<StartDelay>>,
-    /// Indices of Docker's interfaces that were filtered on the host. They keep them in the container.
+    /// Indices of Docker's interfaces that were filtered on the host. They keep them in the
+    /// container.
     filtered: BTreeSet<u32>,
     has_guard: bool,
     /// `None` unless the network is a named one.
-    adoption: Option<Adoption>,
+    adoption: Option<VethAdoption>,
 }
 
 impl StartJob {
@@ -60,7 +64,7 @@ impl StartJob {
             port: plugin_pair::port(endpoint.as_str()),
             endpoint,
             namespace_path: String::new(),
-            network: Known::default(),
+            network: DockerNetworkRecord::default(),
             container: None,
             unmounted: Vec::new(),
             delay: None,
@@ -84,7 +88,7 @@ impl StartJob {
         Self {
             // Any request on this network may have given the container a guard.
             has_guard: host.may_have_rules(),
-            adoption: Some(Adoption::new(Arc::clone(&host), request)),
+            adoption: Some(VethAdoption::new(Arc::clone(&host), request)),
             ..Self::new(host, endpoint)
         }
     }
@@ -138,7 +142,7 @@ impl StartJob {
         Ok(StartOutcome::Done)
     }
 
-    fn adoption(&mut self) -> Result<&mut Adoption> {
+    fn adoption(&mut self) -> Result<&mut VethAdoption> {
         self.adoption
             .as_mut()
             .context("the network is not a named one")
@@ -169,11 +173,13 @@ impl StartJob {
     }
 
     fn mounted_namespace(&self) -> Option<Netns> {
-        // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
+        // The service has a mount namespace of its own, which Docker's mounts reach only if the
+        // host shares them.
         Netns::open_below(Path::new(HOST_ROOT), &self.namespace_path).ok()
     }
 
-    /// Returns the container's network namespaces. Some runtimes have a second one for their own use.
+    /// Returns the container's network namespaces. Some runtimes have a second one for their own
+    /// use.
     async fn namespaces(&mut self) -> Vec<Netns> {
         if let Some(ns) = self.mounted_namespace() {
             return vec![ns];
@@ -195,7 +201,8 @@ impl StartJob {
             internals::container(data_roots, &self.host.docker, &self.namespace_path).await?;
         let container = Arc::clone(self.container.insert(Arc::new(container)));
 
-        // The search reads all of `/proc`. Only a container with rules would fail if its namespace were overlooked.
+        // The search reads all of `/proc`. Only a container with rules would fail if its namespace
+        // were overlooked.
         let may_be_restricted = container.is_sandbox() || self.host.may_have_rules();
         let has_namespace = may_be_restricted && !self.namespaces().await.is_empty();
 
@@ -219,7 +226,10 @@ impl StartJob {
     }
 
     /// Describes the container for its port. Without `saved`, the image comes from the API.
-    async fn describe(&self, saved: Option<SavedContainer>) -> Result<weave_endpoints::Container> {
+    async fn describe(
+        &self,
+        saved: Option<SavedContainer>,
+    ) -> Result<weave_endpoints::EndpointContainer> {
         let mut found = self
             .container
             .as_deref()
@@ -240,13 +250,15 @@ impl StartJob {
     async fn adopt(&mut self, saved: Option<SavedContainer>) -> Result<()> {
         let container = self.describe(saved).await?;
 
-        // Docker may be waiting for this port, and then starts the first process right after the adoption.
+        // Docker may be waiting for this port, and then starts the first process right after the
+        // adoption.
         self.correct_hosts();
 
         self.adoption()?.adopt(container).await
     }
 
-    /// Corrects the line for the new address on a named network in the hosts file, if Docker has written it yet.
+    /// Corrects the line for the new address on a named network in the hosts file, if Docker has
+    /// written it yet.
     fn correct_hosts(&self) {
         if let (Some(adoption), Some(container)) = (&self.adoption, &self.container) {
             finishing::correct_hosts_early(container, adoption.address().ip());
@@ -280,7 +292,8 @@ impl StartJob {
         Ok(StartOutcome::Labelled(restriction))
     }
 
-    /// Gives the container its first guard. Network policy takes over the guard as soon as the port leads into the container's namespace.
+    /// Gives the container its first guard. Network policy takes over the guard as soon as the port
+    /// leads into the container's namespace.
     async fn guard(&mut self) -> Result<()> {
         let namespaces = self.namespaces().await;
         ensure!(
@@ -291,7 +304,7 @@ impl StartJob {
         let ifindex = self.link().await?.index;
         let world = self.host.policy().unwrap_or_default();
         let is_sandbox = self.is_sandbox();
-        let guard = Guard {
+        let guard = ContainerGuard {
             interfaces: self.filtered.clone(),
             is_sandbox,
             limits_lookups: is_sandbox || world.limits_lookups(ifindex),
@@ -305,7 +318,8 @@ impl StartJob {
         Ok(())
     }
 
-    /// Fails if the engine gives up before it opens the file, for example because a published port is taken.
+    /// Fails if the engine gives up before it opens the file, for example because a published port
+    /// is taken.
     async fn wait_for_engine(&self) -> Result<()> {
         let delay = self.delay.as_ref().context("the engine is not delayed")?;
 
@@ -340,12 +354,14 @@ impl StartJob {
     }
 
     async fn serve_dns(&mut self) {
-        // Of several namespaces, only Docker's mount tells which one has its DNS server. A later step looks again.
+        // Of several namespaces, only Docker's mount tells which one has its DNS server. A later
+        // step looks again.
         let Ok([ns]) = <[Netns; 1]>::try_from(self.namespaces().await) else {
             return;
         };
 
-        // Removing an endpoint deletes its record before it stops its DNS server. Start a server only while the record exists, so that none is leaked.
+        // Removing an endpoint deletes its record before it stops its DNS server. Start a server
+        // only while the record exists, so that none is leaked.
         let slot = self.host.endpoints.lock(&self.port).await;
         if slot.record().is_none() {
             return;
@@ -353,9 +369,9 @@ impl StartJob {
 
         // Without an engine to describe the container, its interface is all that is known about it.
         let client = if self.host.docker.is_empty() {
-            Asker::container(&self.port)
+            DnsClient::container(&self.port)
         } else {
-            Asker::Unknown
+            DnsClient::Unknown
         };
 
         let served = self
@@ -402,7 +418,8 @@ impl StartJob {
             .admit_secondary_ports(&self.port, Vec::new())
             .await?;
 
-        // If the rules were removed before network policy could see the namespace, it doesn't know about the guard, so remove the guard here.
+        // If the rules were removed before network policy could see the namespace, it doesn't know
+        // about the guard, so remove the guard here.
         if self.has_guard && !self.is_restricted().await? {
             for ns in self.namespaces().await {
                 container_guard::remove(&ns).await?;
@@ -418,7 +435,7 @@ impl StartJob {
             .context("the network namespace is not visible")?;
         let container = self.container.clone().unwrap_or_default();
 
-        Ok(finishing::complete(&self.host, &ns, &container, Occasion::Join).await?)
+        Ok(finishing::complete(&self.host, &ns, &container, FinishingTrigger::Join).await?)
     }
 }
 

@@ -1,23 +1,24 @@
 //! Executes each [`UpdateStep`]. The tracker chooses the steps and their order.
 //!
-//! An update inspects one container and brings its attachment, DNS server and filters in line with what Docker reports. An `UpdateJob` carries the result of the inspection to the later steps.
+//! An update inspects one container and brings its attachment, DNS server and filters in line with
+//! what Docker reports. An `UpdateJob` carries the result of the inspection to the later steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use weave_containers::{
-    ContainerId, ContainerNetwork, ContainerStatus, EndpointId, Failure, FailureKind,
-    RunningContainer, SavedContainer, StopSettings, UpdateOutcome, UpdateStep,
+    ContainerId, ContainerNetwork, ContainerStatus, EndpointId, FailureKind, RunningContainer,
+    SavedContainer, StopSettings, UpdateFailure, UpdateOutcome, UpdateStep,
 };
-use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted, qualify};
+use weave_endpoints::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted, qualify};
 use weave_linux::container::Container;
-use weave_linux::container_guard::{self, Guard};
+use weave_linux::container_guard::{self, ContainerGuard};
 use weave_linux::named_bridge::veth;
-use weave_linux::problems::Feature;
+use weave_linux::problems::ContainerFeature;
 use weave_linux::process::{kill, stderr};
 use weave_linux::{NetError, namespaces, plugin_pair};
-use weave_names::containers::{self, Asker};
+use weave_names::containers::{self, DnsClient};
 use weave_node::{ContainerLife, RequestError};
 use weave_types::address::Cidr;
 
@@ -26,16 +27,16 @@ use super::{DockerHost, read_running};
 use crate::inspect::{DockerContainer, NetworkEndpoint};
 use crate::lookup::{self, ContainerState};
 use crate::plugin::container_dns::RESOLVER;
-use crate::plugin::finishing::{self, Occasion};
-use crate::plugin::options::Known;
+use crate::plugin::finishing::{self, FinishingTrigger};
+use crate::plugin::options::DockerNetworkRecord;
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::{image, internals};
 
-const BANDWIDTH_LIMIT: Feature = Feature {
+const BANDWIDTH_LIMIT: ContainerFeature = ContainerFeature {
     effect: "the bandwidth is not limited",
     advice: "correct the label, and create the container again",
 };
-const ALLOWED_SOURCES: Feature = Feature {
+const ALLOWED_SOURCES: ContainerFeature = ContainerFeature {
     effect: "packets from additional source addresses are dropped",
     ..BANDWIDTH_LIMIT
 };
@@ -61,10 +62,10 @@ impl From<NetError> for StepError {
 
 impl StepError {
     /// `is_awaited` says whether the container's command waits for the failed step.
-    fn into_failure(self, is_awaited: bool) -> Failure {
+    fn into_failure(self, is_awaited: bool) -> UpdateFailure {
         let kind = match &self {
             Self::Interface(Error::Net(NetError::NoDocker { reason, .. })) => {
-                return Failure {
+                return UpdateFailure {
                     kind: FailureKind::EngineSilent,
                     reason: reason.clone(),
                 };
@@ -77,7 +78,7 @@ impl StepError {
             _ => FailureKind::Other,
         };
 
-        Failure {
+        UpdateFailure {
             kind,
             reason: self.to_string(),
         }
@@ -93,7 +94,8 @@ pub(super) struct UpdateJob {
     found: Option<Arc<DockerContainer>>,
     /// Its network namespace, unless the process has ended.
     opened: Option<Arc<Container>>,
-    /// IDs of its endpoints that have an interface of weave, or are about to, by the names of their networks.
+    /// IDs of its endpoints that have an interface of weave, or are about to, by the names of their
+    /// networks.
     ours: BTreeMap<String, EndpointId>,
 }
 
@@ -126,7 +128,9 @@ impl UpdateJob {
             UpdateStep::Report(status) => self.report(status).await?,
             UpdateStep::EndRun => self.end_run().await,
             UpdateStep::Forget => self.endpoints().lock(self.id.as_str()).await.forget().await,
-            UpdateStep::CloseInterfaces => Guard::CLOSED.create(&self.opened()?.ns).await?,
+            UpdateStep::CloseInterfaces => {
+                ContainerGuard::CLOSED.create(&self.opened()?.ns).await?
+            }
             UpdateStep::Explain(text) => self.explain(&text),
             UpdateStep::DescribeDnsClient => self.describe_dns_client()?,
             UpdateStep::DisableRestarts => {
@@ -175,13 +179,14 @@ impl UpdateJob {
             .find(|endpoint| self.ours.get(&endpoint.network) == Some(id))
     }
 
-    /// Returns the address of an endpoint with the prefix length of its subnet, if it is on Docker's bridge for a named network.
+    /// Returns the address of an endpoint with the prefix length of its subnet, if it is on
+    /// Docker's bridge for a named network.
     fn bridge_address(&self, endpoint: &NetworkEndpoint) -> Option<Cidr> {
         let network = self
             .host
             .networks
             .get(&endpoint.network_id)
-            .filter(Known::is_bridge)?;
+            .filter(DockerNetworkRecord::is_bridge)?;
 
         Some(Cidr {
             addr: endpoint.ipv4_address()?.into(),
@@ -239,8 +244,8 @@ impl UpdateJob {
         })))
     }
 
-    /// Returns whether a sandbox that has exited would get another start without weave. One that exits at once is never found
-    /// running.
+    /// Returns whether a sandbox that has exited would get another start without weave. One that
+    /// exits at once is never found running.
     fn would_escape(&self, found: &DockerContainer) -> bool {
         let is_confined_at_start = found.network_mode == "none"
             || found.waits_for_weave()
@@ -399,7 +404,8 @@ impl UpdateJob {
         Ok(())
     }
 
-    /// Returns the container's key among the clients of WeaveDNS. The ID alone is that of one of its interfaces.
+    /// Returns the container's key among the clients of WeaveDNS. The ID alone is that of one of
+    /// its interfaces.
     fn client_key(&self) -> String {
         format!("docker:{}", self.id)
     }
@@ -442,7 +448,8 @@ impl UpdateJob {
     }
 
     async fn serve_endpoint_dns(&self, endpoint: &EndpointId) -> Result<(), NetError> {
-        // Removing an endpoint deletes its record before it stops its DNS server. Start a server only while the record exists, so that none is leaked.
+        // Removing an endpoint deletes its record before it stops its DNS server. Start a server
+        // only while the record exists, so that none is leaked.
         let port = plugin_pair::port(endpoint.as_str());
         let slot = self.endpoints().lock(&port).await;
         if slot.record().is_none() {
@@ -456,7 +463,7 @@ impl UpdateJob {
     }
 
     async fn serve_dns(&self, key: &str, port: &str) -> Result<(), NetError> {
-        let client = Asker::container(&self.client_key());
+        let client = DnsClient::container(&self.client_key());
         let served = self
             .host
             .dns
@@ -477,7 +484,7 @@ impl UpdateJob {
             &self.host,
             &self.opened()?.ns,
             self.found()?,
-            Occasion::Update,
+            FinishingTrigger::Update,
         )
         .await
         {
@@ -557,7 +564,8 @@ impl UpdateJob {
         let killed = if prevents_restart {
             lookup::kill(docker, id).await
         } else {
-            // `kill_if` opens the process before the check, so it never kills another process that reuses the PID.
+            // `kill_if` opens the process before the check, so it never kills another process that
+            // reuses the PID.
             let killed = kill::kill_if(pid, || async { namespaces::belongs_to(pid, id) }).await;
             killed.map_err(|error| NetError::kernel("kill the container's first process", error))
         };
@@ -567,7 +575,8 @@ impl UpdateJob {
         }
     }
 
-    /// Returns the addresses for which the container's command waits, if it was created through the API proxy.
+    /// Returns the addresses for which the container's command waits, if it was created through the
+    /// API proxy.
     fn requested_addresses(&self) -> Option<WeaveCidr> {
         let found = self
             .found
@@ -608,7 +617,7 @@ impl UpdateJob {
             self.check_addresses_of_image(&words).await?;
         }
 
-        let request = Request {
+        let request = InterfaceRequest {
             wanted: words.iter().map(|(_, wanted)| wanted.clone()).collect(),
             is_from_image: found.inherits_addresses(),
             // Scripts for Weave Net start containers before the other hosts are up.
@@ -672,7 +681,8 @@ impl UpdateJob {
         Ok(())
     }
 
-    /// Adds the container's details to the record of a plugin interface. Docker doesn't tell the plugin which container an endpoint is for.
+    /// Adds the container's details to the record of a plugin interface. Docker doesn't tell the
+    /// plugin which container an endpoint is for.
     async fn describe_endpoint(&self, id: &EndpointId) -> Result<(), Error> {
         let found = self.found()?;
         let port = plugin_pair::port(id.as_str());
@@ -759,7 +769,8 @@ fn blame_word(word: Option<&str>, error: Error) -> StepError {
     }
 }
 
-/// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.
+/// Returns the names of a container on one network in the local domain: its name, its host name and
+/// its aliases.
 fn names(
     container: &DockerContainer,
     endpoint: &NetworkEndpoint,

@@ -1,6 +1,8 @@
 //! Addresses and interfaces for the plugins: from the daemon, or from the standby process.
 //!
-//! The drivers are generic over `Backend`. The daemon implements it with `Endpoints`. The default methods are those of the standby process, which refuses everything that needs the daemon.
+//! The drivers are generic over `PluginBackend`. The daemon implements it with `Endpoints`. The
+//! default methods are those of the standby process, which refuses everything that needs the
+//! daemon.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,29 +10,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
-use weave_endpoints::control::{ANONYMOUS, Lifetime, Preference};
-use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted};
+use weave_endpoints::control::{ANONYMOUS, AddressLifetime, AddressPreference};
+use weave_endpoints::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted};
 use weave_linux::{Mac, plugin_pair};
-use weave_node::{Detail, RequestError};
+use weave_node::{ReportDetail, RequestError};
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
-use weave_types::network::{Holder, Network, NetworkSpec, Networks};
+use weave_types::network::{Network, NetworkHolder, NetworkSpec, Networks};
 
-use super::{Refusal, successor};
+use super::{PluginRefusal, successor};
 
 /// Time limit for an address. Docker doesn't wait much longer for a plugin.
 const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 
 /// Source of addresses and interfaces.
-pub(crate) trait Backend: Clone + Send + Sync + 'static {
-    /// True in the standby process, which answers Docker while the daemon does not run. That process neither allocates
-    /// addresses nor creates interfaces.
+pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
+    /// True in the standby process, which answers Docker while the daemon does not run. That
+    /// process neither allocates addresses nor creates interfaces.
     const STANDBY: bool = false;
 
     /// Returns the subnet of networks that do not name one, or `None` if address allocation is off.
     fn default_subnet(&self) -> Option<Cidr>;
 
-    /// Returns the range of the IPv6 addresses that the allocated addresses imply; `None` for IPv4 only.
+    /// Returns the range of the IPv6 addresses that the allocated addresses imply; `None` for IPv4
+    /// only.
     fn ipv6_range(&self) -> Option<Ipv6Range> {
         None
     }
@@ -45,52 +48,56 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         Arc::default()
     }
 
-    /// Finds or creates a named network, and holds it for Docker. The holder's key is the network's name.
-    fn hold(&self, _: NetworkSpec) -> impl Future<Output = Result<Network, Refusal>> + Send {
-        std::future::ready(Err(Refusal::NotRunning))
+    /// Finds or creates a named network, and holds it for Docker. The holder's key is the network's
+    /// name.
+    fn hold(&self, _: NetworkSpec) -> impl Future<Output = Result<Network, PluginRefusal>> + Send {
+        std::future::ready(Err(PluginRefusal::NotRunning))
     }
 
     /// Undoes [`Self::hold`] for the network with this name.
-    fn release_network(&self, _: &str) -> impl Future<Output = Result<(), Refusal>> + Send {
-        std::future::ready(Err(Refusal::NotRunning))
+    fn release_network(&self, _: &str) -> impl Future<Output = Result<(), PluginRefusal>> + Send {
+        std::future::ready(Err(PluginRefusal::NotRunning))
     }
 
     /// Returns whether a subnet has containers, on any host, other than those of this plugin.
-    fn is_shared(&self, _: Cidr) -> impl Future<Output = Result<bool, Refusal>> + Send {
+    fn is_shared(&self, _: Cidr) -> impl Future<Output = Result<bool, PluginRefusal>> + Send {
         std::future::ready(Ok(false))
     }
 
-    /// Returns whether an interface or another owner on this host has an address. [`Self::claim`] checks only other hosts.
-    fn is_in_use(&self, _: Address) -> impl Future<Output = Result<bool, Refusal>> + Send {
+    /// Returns whether an interface or another owner on this host has an address. [`Self::claim`]
+    /// checks only other hosts.
+    fn is_in_use(&self, _: Address) -> impl Future<Output = Result<bool, PluginRefusal>> + Send {
         std::future::ready(Ok(false))
     }
 
     /// Claims a specific address.
-    fn claim(&self, _: Cidr) -> impl Future<Output = Result<(), Refusal>> + Send {
-        std::future::ready(Err(Refusal::NotRunning))
+    fn claim(&self, _: Cidr) -> impl Future<Output = Result<(), PluginRefusal>> + Send {
+        std::future::ready(Err(PluginRefusal::NotRunning))
     }
 
-    /// Allocates an address of a range except for some, for the container that the engine at this address is starting.
+    /// Allocates an address of a range except for some, for the container that the engine at this
+    /// address is starting.
     fn allocate(
         &self,
         _: Cidr,
         _: BTreeSet<Address>,
         _: &str,
-    ) -> impl Future<Output = Result<Cidr, Refusal>> + Send {
-        std::future::ready(Err(Refusal::NotRunning))
+    ) -> impl Future<Output = Result<Cidr, PluginRefusal>> + Send {
+        std::future::ready(Err(PluginRefusal::NotRunning))
     }
 
     /// Releases an address.
-    fn release(&self, addr: Address) -> impl Future<Output = Result<(), Refusal>> + Send;
+    fn release(&self, addr: Address) -> impl Future<Output = Result<(), PluginRefusal>> + Send;
 
-    /// Creates the interface with this host end, for the addresses that Docker will set. Returns its MAC address.
+    /// Creates the interface with this host end, for the addresses that Docker will set. Returns
+    /// its MAC address.
     fn create_port(
         &self,
         _: String,
         _: Option<Mac>,
         _: &[IpNetwork],
-    ) -> impl Future<Output = Result<Mac, Refusal>> + Send {
-        std::future::ready(Err(Refusal::NotRunning))
+    ) -> impl Future<Output = Result<Mac, PluginRefusal>> + Send {
+        std::future::ready(Err(PluginRefusal::NotRunning))
     }
 
     /// Deletes the interface of an endpoint, if it exists.
@@ -108,15 +115,17 @@ pub(super) async fn plugin_addresses(endpoints: &Endpoints) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Completes once containers have all addresses of a range. The allocator would go on asking other hosts for one.
+/// Completes once containers have all addresses of a range. The allocator would go on asking other
+/// hosts for one.
 async fn until_full(endpoints: &Endpoints, range: Cidr, excluded: &BTreeSet<Address>) {
-    /// Time in which an ordinary allocation is done, and a container that is being removed has released its address.
+    /// Time in which an ordinary allocation is done, and a container that is being removed has
+    /// released its address.
     const INTERVAL: Duration = Duration::from_secs(1);
 
     loop {
         tokio::time::sleep(INTERVAL).await;
 
-        let Ok(report) = endpoints.control().node.report(Detail::All).await else {
+        let Ok(report) = endpoints.control().node.report(ReportDetail::All).await else {
             continue;
         };
 
@@ -138,7 +147,7 @@ async fn until_full(endpoints: &Endpoints, range: Cidr, excluded: &BTreeSet<Addr
     }
 }
 
-impl Backend for Endpoints {
+impl PluginBackend for Endpoints {
     fn default_subnet(&self) -> Option<Cidr> {
         self.settings().default_subnet
     }
@@ -156,28 +165,28 @@ impl Backend for Endpoints {
         self.control().node.networks()
     }
 
-    async fn hold(&self, spec: NetworkSpec) -> Result<Network, Refusal> {
-        let holder = Holder::Docker(spec.name.to_string());
+    async fn hold(&self, spec: NetworkSpec) -> Result<Network, PluginRefusal> {
+        let holder = NetworkHolder::Docker(spec.name.to_string());
         match self.control().node.hold_network(spec, holder).await {
-            Err(RequestError::Stopping) => Err(Refusal::NotRunning),
-            held => held.map_err(Refusal::Named),
+            Err(RequestError::Stopping) => Err(PluginRefusal::NotRunning),
+            held => held.map_err(PluginRefusal::Named),
         }
     }
 
-    async fn release_network(&self, name: &str) -> Result<(), Refusal> {
+    async fn release_network(&self, name: &str) -> Result<(), PluginRefusal> {
         let released = self
             .control()
             .node
-            .release_network(Holder::Docker(name.to_owned()));
-        released.await.map_err(Refusal::Named)
+            .release_network(NetworkHolder::Docker(name.to_owned()));
+        released.await.map_err(PluginRefusal::Named)
     }
 
-    async fn is_shared(&self, subnet: Cidr) -> Result<bool, Refusal> {
+    async fn is_shared(&self, subnet: Cidr) -> Result<bool, PluginRefusal> {
         let own = plugin_addresses(self).await;
         let report = self
             .control()
             .node
-            .report(Detail::All)
+            .report(ReportDetail::All)
             .await
             .map_err(Error::from)?;
 
@@ -188,7 +197,7 @@ impl Backend for Endpoints {
             .any(|ip| subnet.contains(*ip) && !own.contains(ip)))
     }
 
-    async fn is_in_use(&self, addr: Address) -> Result<bool, Refusal> {
+    async fn is_in_use(&self, addr: Address) -> Result<bool, PluginRefusal> {
         let ip = IpAddr::V4(Ipv4Addr::from(addr));
         if plugin_addresses(self).await.contains(&ip) {
             return Ok(true);
@@ -201,10 +210,10 @@ impl Backend for Endpoints {
         Ok(others.any(|(_, owned)| owned.iter().any(|cidr| cidr.addr == addr)))
     }
 
-    async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {
+    async fn claim(&self, cidr: Cidr) -> Result<(), PluginRefusal> {
         let claimed = self
             .control()
-            .claim(ANONYMOUS, cidr, Lifetime::UntilReleased);
+            .claim(ANONYMOUS, cidr, AddressLifetime::UntilReleased);
         Ok(self
             .within(ADDRESS_TIMEOUT, claimed.map_err(Error::Claim))
             .await?)
@@ -215,24 +224,24 @@ impl Backend for Endpoints {
         range: Cidr,
         excluded: BTreeSet<Address>,
         docker: &str,
-    ) -> Result<Cidr, Refusal> {
-        let mut preference = Preference::of(successor::address(self, docker, range).await);
+    ) -> Result<Cidr, PluginRefusal> {
+        let mut preference = AddressPreference::of(successor::address(self, docker, range).await);
         preference.excluded.clone_from(&excluded);
 
         let allocated =
             self.control()
-                .allocate(ANONYMOUS, range, preference, Lifetime::UntilReleased);
+                .allocate(ANONYMOUS, range, preference, AddressLifetime::UntilReleased);
         let saved =
             allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
 
         tokio::select! {
             biased;
             saved = self.within(ADDRESS_TIMEOUT, saved) => Ok(saved?),
-            () = until_full(self, range, &excluded) => Err(Refusal::RangeFull(range)),
+            () = until_full(self, range, &excluded) => Err(PluginRefusal::RangeFull(range)),
         }
     }
 
-    async fn release(&self, addr: Address) -> Result<(), Refusal> {
+    async fn release(&self, addr: Address) -> Result<(), PluginRefusal> {
         let released = self.control().release_anonymous(addr);
         Ok(released.await.map_err(Error::from)?)
     }
@@ -242,8 +251,8 @@ impl Backend for Endpoints {
         port: String,
         mac: Option<Mac>,
         addresses: &[IpNetwork],
-    ) -> Result<Mac, Refusal> {
-        let mut request = Request::from(Record {
+    ) -> Result<Mac, PluginRefusal> {
+        let mut request = InterfaceRequest::from(Record {
             runtime: Runtime::Plugin,
             port,
             ..Record::default()

@@ -12,18 +12,19 @@ use super::UNAVAILABLE_CODE;
 use crate::client::{self, DockerError};
 use crate::lookup;
 
-/// File in the data directory with one [`Removal`] per line.
+/// File in the data directory with one [`PendingRemoval`] per line.
 pub(crate) const REMOVALS: &str = "weave-released";
-/// File in the data directory that exists if a container could not start because the daemon was unavailable.
+/// File in the data directory that exists if a container could not start because the daemon was
+/// unavailable.
 pub(crate) const REFUSED: &str = "weave-refused";
 
-/// Maximum number of attempts to start a refused container, not counting those that weave refuses again. An attempt may
-/// wait a minute for an address.
+/// Maximum number of attempts to start a refused container, not counting those that weave refuses
+/// again. An attempt may wait a minute for an address.
 const MAX_ATTEMPTS: u32 = 30;
 
 /// Something that Docker has removed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Removal {
+pub(crate) enum PendingRemoval {
     Address(Ipv4Addr),
     /// Endpoint, by its ID.
     Endpoint(String),
@@ -38,10 +39,10 @@ impl Backlog {
         Self(data_dir.to_owned())
     }
 
-    pub(crate) async fn add(&self, removal: Removal) {
+    pub(crate) async fn add(&self, removal: PendingRemoval) {
         let line = match removal {
-            Removal::Address(address) => format!("{address}\n"),
-            Removal::Endpoint(id) => format!("endpoint {id}\n"),
+            PendingRemoval::Address(address) => format!("{address}\n"),
+            PendingRemoval::Endpoint(id) => format!("endpoint {id}\n"),
         };
         let _ = self.append(REMOVALS, line).await;
     }
@@ -65,14 +66,15 @@ impl Backlog {
         })
     }
 
-    /// Returns the recorded removals. Each is returned at most once, because its address may have a new owner later.
-    pub(crate) async fn take_removals(&self) -> Vec<Removal> {
+    /// Returns the recorded removals. Each is returned at most once, because its address may have a
+    /// new owner later.
+    pub(crate) async fn take_removals(&self) -> Vec<PendingRemoval> {
         let text = self.take(REMOVALS).await.unwrap_or_default();
 
         text.lines()
             .filter_map(|line| match line.strip_prefix("endpoint ") {
-                Some(id) => Some(Removal::Endpoint(id.to_owned())),
-                None => line.parse().ok().map(Removal::Address),
+                Some(id) => Some(PendingRemoval::Endpoint(id.to_owned())),
+                None => line.parse().ok().map(PendingRemoval::Address),
             })
             .collect()
     }
@@ -98,29 +100,32 @@ impl Backlog {
     }
 }
 
-/// Starts the containers with a restart policy that are down only because the daemon was unavailable. Docker tries
-/// such a container once, at boot or after its crash, and then leaves it stopped until Docker's next start.
+/// Starts the containers with a restart policy that are down only because the daemon was
+/// unavailable. Docker tries such a container once, at boot or after its crash, and then leaves it
+/// stopped until Docker's next start.
 ///
-/// Only what Docker would start then is started. `docker stop` on a container that is already down cannot count: it
-/// causes no event, and changes none of Docker's records.
+/// Only what Docker would start then is started. `docker stop` on a container that is already down
+/// cannot count: it causes no event, and changes none of Docker's records.
 #[derive(Default)]
-pub(crate) struct Restarter {
-    /// Number of attempts, by container ID. A failed attempt replaces the error by which the container was found.
+pub(crate) struct ContainerRestarter {
+    /// Number of attempts, by container ID. A failed attempt replaces the error by which the
+    /// container was found.
     attempts: BTreeMap<String, u32>,
 }
 
 /// Container whose last start has failed, and that Docker would start again.
-struct Failed {
+struct FailedContainer {
     id: String,
     name: String,
     was_refused: bool,
-    /// Whether the daemon ended while it was hiding the container's interface; see [`weave_containers::StartStep::HideInterface`].
+    /// Whether the daemon ended while it was hiding the container's interface; see
+    /// [`weave_containers::StartStep::HideInterface`].
     was_interrupted: bool,
     /// ID of the container whose network namespace it shares.
     parent: Option<String>,
 }
 
-impl Restarter {
+impl ContainerRestarter {
     /// Tries each container once. Returns whether there was none left to try.
     ///
     /// # Errors
@@ -131,7 +136,7 @@ impl Restarter {
         failed.sort_by_key(|container| container.parent.is_some());
 
         let mut is_done = true;
-        for Failed {
+        for FailedContainer {
             id,
             name,
             was_refused,
@@ -174,7 +179,7 @@ impl Restarter {
     }
 }
 
-async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
+async fn list_failed(host: &str) -> Result<Vec<FailedContainer>, DockerError> {
     let mut failed = Vec::new();
 
     for container in lookup::list_stopped(host).await? {
@@ -187,10 +192,11 @@ async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
         let error = text_at(&details, "/State/Error");
         let has_failed = text_at(&details, "/State/Status") == "exited" && !error.is_empty();
         if has_failed && docker_would_start(&details).await {
-            failed.push(Failed {
+            failed.push(FailedContainer {
                 id: container.id,
                 name: container.name,
-                // Docker's calls don't name the container, and it keeps nothing of a refusal but the text.
+                // Docker's calls don't name the container, and it keeps nothing of a refusal but
+                // the text.
                 was_refused: error.contains(UNAVAILABLE_CODE),
                 was_interrupted: error.contains(weave_linux::plugin_pair::GUEST_END),
                 parent: text_at(&details, "/HostConfig/NetworkMode")
@@ -211,7 +217,8 @@ fn text_at<'a>(details: &'a Value, pointer: &str) -> &'a str {
         .unwrap_or_default()
 }
 
-/// Returns whether Docker, at its own next start, would start a failed container. `details`: as from `docker inspect`.
+/// Returns whether Docker, at its own next start, would start a failed container. `details`: as
+/// from `docker inspect`.
 async fn docker_would_start(details: &Value) -> bool {
     let policy = &details["HostConfig"]["RestartPolicy"];
     match policy["Name"].as_str() {
@@ -238,9 +245,11 @@ async fn docker_would_start(details: &Value) -> bool {
     }
 }
 
-/// Reads the flag behind `unless-stopped` from Docker's own record of the container, because the API doesn't show it.
+/// Reads the flag behind `unless-stopped` from Docker's own record of the container, because the
+/// API doesn't show it.
 async fn was_stopped_by_user(details: &Value) -> io::Result<bool> {
-    // A sidecar has the hostname file of its parent, so only the directory of all containers is taken from the path.
+    // A sidecar has the hostname file of its parent, so only the directory of all containers is
+    // taken from the path.
     let hostname = Path::new(details["HostnamePath"].as_str().unwrap_or_default());
     let containers = hostname.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
 
@@ -299,8 +308,8 @@ mod tests {
         let backlog = Backlog::new(dir.path());
         let removals = || {
             [
-                Removal::Endpoint("e1".to_owned()),
-                Removal::Address([10, 32, 0, 1].into()),
+                PendingRemoval::Endpoint("e1".to_owned()),
+                PendingRemoval::Address([10, 32, 0, 1].into()),
             ]
         };
         for removal in removals() {

@@ -1,7 +1,8 @@
 //! IPAM driver for the bridges that stand for named networks (control.md 4.12).
 //!
-//! A network is named as Docker names it, which only Docker's API tells. So any subnet that a named network can have is accepted as
-//! a pool, and a network that disagrees with the cluster is refused when a container asks for an address.
+//! A network is named as Docker names it, which only Docker's API tells. So any subnet that a named
+//! network can have is accepted as a pool, and a network that disagrees with the cluster is refused
+//! when a container asks for an address.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,25 +14,27 @@ use weave_linux::Mac;
 use weave_linux::named_bridge::veth;
 use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
 
-use super::Refusal;
-use super::backend::Backend;
-use super::driver::{Containers, Plugin};
-use super::ipam::{Pool, parse_address};
-use super::options::Kind;
-use super::server::Request;
+use super::PluginRefusal;
+use super::backend::PluginBackend;
+use super::driver::{ContainerServices, Plugin};
+use super::ipam::{AddressPool, parse_address};
+use super::options::DockerNetworkKind;
+use super::server::PluginRequest;
 
-/// Option of `RequestAddress` with the MAC address of the endpoint. A gateway or an auxiliary address has none.
+/// Option of `RequestAddress` with the MAC address of the endpoint. A gateway or an auxiliary
+/// address has none.
 const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
 /// Beginning of the ID of an IPv6 pool. The IPv4 subnet that implies it follows.
 const IPV6_POOL: &str = "weaveimplied-";
 
 /// IPv4 address, with the pool that it is from.
 struct PoolAddress {
-    pool: Pool,
+    pool: AddressPool,
     addr: Address,
 }
 
-/// Latest address that Docker has got in each subnet. It asks for the same endpoint's IPv6 address next.
+/// Latest address that Docker has got in each subnet. It asks for the same endpoint's IPv6 address
+/// next.
 #[derive(Default)]
 pub(crate) struct LatestAddresses(Mutex<BTreeMap<Cidr, PoolAddress>>);
 
@@ -41,20 +44,22 @@ impl LatestAddresses {
     }
 }
 
-impl<B: Backend> Plugin<B> {
+impl<B: PluginBackend> Plugin<B> {
     /// Executes a call of the IPAM driver, and returns its answer; `None` if there is no such call.
     pub(super) async fn call_bridge_ipam(
         &self,
         call: &str,
         body: &[u8],
-    ) -> Result<Option<Value>, Refusal> {
-        let request = || serde_json::from_slice::<Request>(body);
+    ) -> Result<Option<Value>, PluginRefusal> {
+        let request = || serde_json::from_slice::<PluginRequest>(body);
 
         Ok(Some(match call {
             "GetCapabilities" => {
                 json!({"RequiresMACAddress": true, "RequiresRequestReplay": false})
             }
-            "RequestPool" | "RequestAddress" if B::STANDBY => return Err(Refusal::NotRunning),
+            "RequestPool" | "RequestAddress" if B::STANDBY => {
+                return Err(PluginRefusal::NotRunning);
+            }
             "RequestPool" => self.request_bridge_pool(&request()?).await?,
             "RequestAddress" => {
                 let address = self.request_bridge_address(&request()?).await?;
@@ -72,19 +77,22 @@ impl<B: Backend> Plugin<B> {
         }))
     }
 
-    async fn request_bridge_pool(&self, request: &Request) -> Result<Value, Refusal> {
+    async fn request_bridge_pool(&self, request: &PluginRequest) -> Result<Value, PluginRefusal> {
         if request.v6 {
             return self.request_ipv6_pool(request);
         }
         if request.pool.is_empty() {
-            return Err(Refusal::NoSubnet);
+            return Err(PluginRefusal::NoSubnet);
         }
 
-        let default = self.backend.default_subnet().ok_or(Refusal::NoAllocation)?;
-        let pool = Pool::from_request(request, default, None)?;
+        let default = self
+            .backend
+            .default_subnet()
+            .ok_or(PluginRefusal::NoAllocation)?;
+        let pool = AddressPool::from_request(request, default, None)?;
         let subnet = Cidr::parse_subnet(&request.pool)?;
         if !self.backend.networks().admits(subnet) {
-            return Err(Refusal::UnfitSubnet(subnet));
+            return Err(PluginRefusal::UnfitSubnet(subnet));
         }
 
         // The saved network may be one whose removal has been missed.
@@ -92,7 +100,10 @@ impl<B: Backend> Plugin<B> {
             self.forget_removed().await;
         }
         if let Some(known) = self.networks.with_pool(pool).into_values().next() {
-            return Err(Refusal::SubnetOf(subnet, known.name.unwrap_or_default()));
+            return Err(PluginRefusal::SubnetOf(
+                subnet,
+                known.name.unwrap_or_default(),
+            ));
         }
 
         Ok(pool_answer(
@@ -101,7 +112,8 @@ impl<B: Backend> Plugin<B> {
         ))
     }
 
-    /// Returns the gateway of the network with this subnet, or the one that a new network would get.
+    /// Returns the gateway of the network with this subnet, or the one that a new network would
+    /// get.
     pub(super) fn gateway_in(&self, subnet: Cidr) -> Cidr {
         let table = self.backend.networks();
         let existing = table
@@ -116,10 +128,10 @@ impl<B: Backend> Plugin<B> {
             })
     }
 
-    fn request_ipv6_pool(&self, request: &Request) -> Result<Value, Refusal> {
+    fn request_ipv6_pool(&self, request: &PluginRequest) -> Result<Value, PluginRefusal> {
         let subnet = self
             .subnet_that_implies(&request.pool)
-            .ok_or(Refusal::NamedIpv6)?;
+            .ok_or(PluginRefusal::NamedIpv6)?;
         let gateway = self.implied(self.gateway_in(subnet))?;
 
         Ok(pool_answer(&format!("{IPV6_POOL}{subnet}"), gateway))
@@ -140,16 +152,19 @@ impl<B: Backend> Plugin<B> {
         (range.implied(subnet) == Some(wanted)).then_some(subnet)
     }
 
-    fn implied(&self, address: Cidr) -> Result<IpNetwork, Refusal> {
+    fn implied(&self, address: Cidr) -> Result<IpNetwork, PluginRefusal> {
         let implied = self
             .backend
             .ipv6_range()
             .and_then(|range| range.implied(address));
 
-        implied.map(IpNetwork::V6).ok_or(Refusal::NamedIpv6)
+        implied.map(IpNetwork::V6).ok_or(PluginRefusal::NamedIpv6)
     }
 
-    async fn request_bridge_address(&self, request: &Request) -> Result<IpNetwork, Refusal> {
+    async fn request_bridge_address(
+        &self,
+        request: &PluginRequest,
+    ) -> Result<IpNetwork, PluginRefusal> {
         let wanted = parse_address(&request.address)?;
         let mac = mac_of(request)?;
 
@@ -162,7 +177,8 @@ impl<B: Backend> Plugin<B> {
         let pool = self.bridge_pool(&request.pool_id)?;
         match mac {
             Some(mac) => self.request_for_endpoint(pool, &request.address, mac).await,
-            // Each host asks for the same gateway and auxiliary addresses, so they are avoided instead of claimed.
+            // Each host asks for the same gateway and auxiliary addresses, so they are avoided
+            // instead of claimed.
             None => within(pool.subnet(), wanted),
         }
     }
@@ -172,43 +188,47 @@ impl<B: Backend> Plugin<B> {
         subnet: Cidr,
         wanted: Option<IpAddr>,
         is_for_endpoint: bool,
-    ) -> Result<IpNetwork, Refusal> {
+    ) -> Result<IpNetwork, PluginRefusal> {
         if !is_for_endpoint {
             return within(self.implied(subnet)?, wanted);
         }
 
         let latest = self.latest.lock().remove(&subnet);
-        let PoolAddress { pool, addr } = latest.ok_or(Refusal::NotRunning)?;
+        let PoolAddress { pool, addr } = latest.ok_or(PluginRefusal::NotRunning)?;
 
         let refusal = match self.implied(Cidr { addr, ..subnet }) {
             Ok(implied) if wanted.is_none_or(|wanted| wanted == implied.ip()) => {
                 return Ok(implied);
             }
-            Ok(_) => Refusal::ChosenIpv6,
+            Ok(_) => PluginRefusal::ChosenIpv6,
             Err(refusal) => refusal,
         };
 
-        // Docker gives up the endpoint without releasing its IPv4 address, and the network's next endpoint would wait for its veth.
+        // Docker gives up the endpoint without releasing its IPv4 address, and the network's next
+        // endpoint would wait for its veth.
         let _ = self.end_endpoint(pool, addr.into()).await;
         Err(refusal)
     }
 
     async fn request_for_endpoint(
         &self,
-        pool: Pool,
+        pool: AddressPool,
         wanted: &str,
         mac: Mac,
-    ) -> Result<IpNetwork, Refusal> {
-        let Containers { host, lifecycle } = self.containers.as_ref().ok_or(Refusal::NotRunning)?;
+    ) -> Result<IpNetwork, PluginRefusal> {
+        let ContainerServices { host, lifecycle } =
+            self.containers.as_ref().ok_or(PluginRefusal::NotRunning)?;
         let network_id = self.bridge_with(pool).await?;
 
         let taken = match self.request_address(pool, wanted).await {
-            Err(Refusal::Allocator(error @ weave_endpoints::Error::Claim(_))) => {
-                return Err(Refusal::Unclaimed(error));
+            Err(PluginRefusal::Allocator(error @ weave_endpoints::Error::Claim(_))) => {
+                return Err(PluginRefusal::Unclaimed(error));
             }
             taken => taken?,
         };
-        let address = ipv4(&[taken]).next().ok_or(Refusal::Outside(taken.ip()))?;
+        let address = ipv4(&[taken])
+            .next()
+            .ok_or(PluginRefusal::Outside(taken.ip()))?;
 
         let request = AddressRequest {
             endpoint: EndpointId::new(veth::endpoint_id(address.addr.into())),
@@ -227,7 +247,7 @@ impl<B: Backend> Plugin<B> {
                 return Ok(taken);
             }
             Some(Err(refusal)) => refusal.into(),
-            None => Refusal::NotRunning,
+            None => PluginRefusal::NotRunning,
         };
 
         // Docker releases only the addresses that it has got. The first error is the one to report.
@@ -236,7 +256,7 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Returns Docker's ID of the bridge network with this pool.
-    async fn bridge_with(&self, pool: Pool) -> Result<String, Refusal> {
+    async fn bridge_with(&self, pool: AddressPool) -> Result<String, PluginRefusal> {
         if self.networks.with_pool(pool).is_empty() {
             self.look_up().await?;
         }
@@ -244,12 +264,12 @@ impl<B: Backend> Plugin<B> {
         self.networks
             .with_pool(pool)
             .into_iter()
-            .find(|(_, known)| known.kind == Kind::Bridge)
+            .find(|(_, known)| known.kind == DockerNetworkKind::Bridge)
             .map(|(id, _)| id)
-            .ok_or(Refusal::NotBridge)
+            .ok_or(PluginRefusal::NotBridge)
     }
 
-    async fn release_bridge_address(&self, request: &Request) -> Result<(), Refusal> {
+    async fn release_bridge_address(&self, request: &PluginRequest) -> Result<(), PluginRefusal> {
         let Some(IpAddr::V4(address)) = parse_address(&request.address)? else {
             return Ok(());
         };
@@ -260,14 +280,19 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Removes all that weave has for the endpoint with this address, and releases the address.
-    async fn end_endpoint(&self, pool: Pool, address: Ipv4Addr) -> Result<(), Refusal> {
+    async fn end_endpoint(
+        &self,
+        pool: AddressPool,
+        address: Ipv4Addr,
+    ) -> Result<(), PluginRefusal> {
         let endpoint = veth::endpoint_id(address);
         self.leave(&endpoint).await;
         self.delete_endpoint(&endpoint).await;
 
-        // The gateway and the auxiliary addresses of a network that Docker has failed to create were never allocated.
+        // The gateway and the auxiliary addresses of a network that Docker has failed to create
+        // were never allocated.
         match self.release_address(pool, &address.to_string()).await {
-            Err(Refusal::Allocator(_)) => Ok(()),
+            Err(PluginRefusal::Allocator(_)) => Ok(()),
             released => released,
         }
     }
@@ -278,16 +303,18 @@ impl<B: Backend> Plugin<B> {
         };
 
         for (id, known) in self.networks.with_pool(pool) {
-            if known.kind == Kind::Bridge {
+            if known.kind == DockerNetworkKind::Bridge {
                 self.delete_network(&id).await;
             }
         }
     }
 
-    fn bridge_pool(&self, id: &str) -> Result<Pool, Refusal> {
-        Pool::from_id(
+    fn bridge_pool(&self, id: &str) -> Result<AddressPool, PluginRefusal> {
+        AddressPool::from_id(
             id,
-            self.backend.default_subnet().ok_or(Refusal::NoAllocation)?,
+            self.backend
+                .default_subnet()
+                .ok_or(PluginRefusal::NoAllocation)?,
         )
     }
 }
@@ -300,21 +327,21 @@ fn pool_answer(id: &str, gateway: IpNetwork) -> Value {
 }
 
 /// Returns an address with the prefix length of its subnet.
-fn within(subnet: IpNetwork, address: Option<IpAddr>) -> Result<IpNetwork, Refusal> {
-    let address = address.ok_or(Refusal::NotBridge)?;
+fn within(subnet: IpNetwork, address: Option<IpAddr>) -> Result<IpNetwork, PluginRefusal> {
+    let address = address.ok_or(PluginRefusal::NotBridge)?;
     let inside = IpNetwork::new(address, subnet.prefix()).ok();
 
     inside
         .filter(|_| subnet.contains(address))
-        .ok_or(Refusal::Outside(address))
+        .ok_or(PluginRefusal::Outside(address))
 }
 
-fn mac_of(request: &Request) -> Result<Option<Mac>, Refusal> {
+fn mac_of(request: &PluginRequest) -> Result<Option<Mac>, PluginRefusal> {
     let Some(text) = request.option(MAC_OPTION).and_then(Value::as_str) else {
         return Ok(None);
     };
-    let mac =
-        weave_linux::parse_mac(text).ok_or_else(|| Refusal::Address("MAC", text.to_owned()))?;
+    let mac = weave_linux::parse_mac(text)
+        .ok_or_else(|| PluginRefusal::Address("MAC", text.to_owned()))?;
 
     Ok(Some(mac))
 }

@@ -1,17 +1,18 @@
-//! DNS redirection for containers on Docker networks of the weave drivers: runs a WeaveDNS server in each container's
-//! network namespace, which answers in place of Docker's embedded DNS server.
+//! DNS redirection for containers on Docker networks of the weave drivers: runs a WeaveDNS server
+//! in each container's network namespace, which answers in place of Docker's embedded DNS server.
 //!
-//! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers of its own engine.
-//! Their queries are redirected to WeaveDNS, which passes the names that it does not know on to Docker's server: those
-//! of the container's other networks, and of the Internet unless the host's servers can be asked directly (control.md 2.5).
-//! Sockets and redirection outlive the daemon in the standby
-//! process. Without one, containers reach Docker's server directly again.
+//! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers
+//! of its own engine. Their queries are redirected to WeaveDNS, which passes the names that it does
+//! not know on to Docker's server: those of the container's other networks, and of the Internet
+//! unless the host's servers can be asked directly (control.md 2.5). Sockets and redirection
+//! outlive the daemon in the standby process. Without one, containers reach Docker's server
+//! directly again.
 //!
-//! The daemon's own threads serve all containers. Each container costs six file descriptors: the UDP socket, the TCP
-//! socket and the redirection, each with a copy for the next daemon.
+//! The daemon's own threads serve all containers. Each container costs six file descriptors: the
+//! UDP socket, the TCP socket and the redirection, each with a copy for the next daemon.
 //!
-//! A network namespace keeps one server until its last endpoint leaves, however many it has. Once the kernel turns out not to
-//! support the redirection, no further server is started.
+//! A network namespace keeps one server until its last endpoint leaves, however many it has. Once
+//! the kernel turns out not to support the redirection, no further server is started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,22 +21,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
-use weave_dns_server::server::{Handle, Server, Sockets};
+use weave_dns_server::server::{DnsServer, DnsServerHandle, DnsSockets};
 use weave_dns_server::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_endpoints::{Endpoints, Runtime};
 use weave_linux::Netns;
 use weave_linux::netns::NetnsId;
-use weave_linux::problems::Feature;
+use weave_linux::problems::ContainerFeature;
 use weave_linux::redirect::Redirect;
-use weave_names::containers::Asker;
-use weave_sockets::{Claim, DnsPart, Key};
+use weave_names::containers::DnsClient;
+use weave_sockets::{DnsPart, SocketClaim, SocketKey};
 
 /// Interval at which the sockets of containers that have gone are looked for.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 const UNSUPPORTED: &str = "WeaveDNS inside containers requires Linux 5.12 or later";
 
 /// Feature that [`ContainerDns::serve`] provides.
-pub(crate) const RESOLVER: Feature = Feature {
+pub(crate) const RESOLVER: ContainerFeature = ContainerFeature {
     effect: "the names of containers on other hosts don't resolve",
     advice: "create the container again with 'docker run $(weave dns-args)', or with 'dns:' in its Compose file",
 };
@@ -44,34 +45,36 @@ pub(crate) const RESOLVER: Feature = Feature {
 #[derive(Clone, Default)]
 pub struct ContainerDns {
     /// `None` if WeaveDNS is off.
-    dns: Option<Handle>,
-    /// Whether the daemon follows a Docker engine, and so learns which container each network namespace belongs to.
+    dns: Option<DnsServerHandle>,
+    /// Whether the daemon follows a Docker engine, and so learns which container each network
+    /// namespace belongs to.
     follows_docker: bool,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ContainerDnsState>>,
 }
 
 #[derive(Default)]
-struct State {
-    containers: BTreeMap<NetnsId, Container>,
+struct ContainerDnsState {
+    containers: BTreeMap<NetnsId, ServedContainer>,
     /// True if the kernel does not support the redirection.
     unsupported: bool,
 }
 
-struct Container {
+struct ServedContainer {
     /// Endpoints of the container on weave networks.
     endpoints: BTreeSet<String>,
-    asker: watch::Sender<Asker>,
+    querier: watch::Sender<DnsClient>,
     /// Server in the container, once it has started.
     server: Option<RedirectedServer>,
     /// Result of that start.
     outcome: watch::Sender<Option<Result<(), String>>>,
 }
 
-/// Redirection and the server that it leads to. The redirection comes first, so that it ends before the server.
+/// Redirection and the server that it leads to. The redirection comes first, so that it ends before
+/// the server.
 struct RedirectedServer {
     redirect: Redirect,
-    _claim: Claim,
-    _server: Server,
+    _claim: SocketClaim,
+    _server: DnsServer,
 }
 
 impl RedirectedServer {
@@ -87,7 +90,7 @@ impl RedirectedServer {
             warn_unless_ended(redirect.end(DOCKER_DNS));
             drop((claim, server));
             weave_sockets::release(
-                |key, _| matches!(key, Key::Container(inode, _) if *inode == netns.ino),
+                |key, _| matches!(key, SocketKey::Container(inode, _) if *inode == netns.ino),
             );
 
             // Docker need not wait for the last copy to close, which takes the kernel about 25 ms.
@@ -99,9 +102,10 @@ impl RedirectedServer {
     }
 }
 
-/// Gives a container's queries back to Docker's server, if `key` is that of its redirection. Blocks briefly.
-pub fn end_redirect(key: &Key, socket: &OwnedFd) {
-    if matches!(key, Key::Container(_, DnsPart::Redirect)) {
+/// Gives a container's queries back to Docker's server, if `key` is that of its redirection. Blocks
+/// briefly.
+pub fn end_redirect(key: &SocketKey, socket: &OwnedFd) {
+    if matches!(key, SocketKey::Container(_, DnsPart::Redirect)) {
         let redirect = match socket.try_clone() {
             Ok(socket) => Redirect::from(socket),
             Err(error) => return warn_unless_ended(Err(error)),
@@ -120,7 +124,7 @@ fn warn_unless_ended(ended: io::Result<()>) {
 impl ContainerDns {
     /// Creates an empty set for the given DNS server.
     #[must_use]
-    pub fn new(dns: Option<Handle>, follows_docker: bool) -> Self {
+    pub fn new(dns: Option<DnsServerHandle>, follows_docker: bool) -> Self {
         let state = Arc::default();
         Self {
             dns,
@@ -129,16 +133,17 @@ impl ContainerDns {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ContainerDnsState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers in a container's network namespace until its last endpoint leaves. Returns once queries are redirected.
+    /// Answers in a container's network namespace until its last endpoint leaves. Returns once
+    /// queries are redirected.
     pub(crate) async fn serve(
         &self,
         endpoint: &str,
         ns: Netns,
-        asker: Asker,
+        querier: DnsClient,
     ) -> Result<(), String> {
         let Some(dns) = self.dns.clone() else {
             return Ok(());
@@ -147,7 +152,7 @@ impl ContainerDns {
             return Err(UNSUPPORTED.to_owned());
         }
 
-        let mut outcome = self.add(endpoint, ns, asker, dns);
+        let mut outcome = self.add(endpoint, ns, querier, dns);
         // The sender is gone if the endpoint has left.
         let _ = outcome.wait_for(Option::is_some).await;
         outcome.borrow().clone().unwrap_or(Ok(()))
@@ -158,24 +163,24 @@ impl ContainerDns {
         &self,
         endpoint: &str,
         ns: Netns,
-        asker: Asker,
-        dns: Handle,
+        querier: DnsClient,
+        dns: DnsServerHandle,
     ) -> watch::Receiver<Option<Result<(), String>>> {
         let mut state = self.state();
         let id = ns.id();
 
         if let Some(container) = state.containers.get_mut(&id) {
             container.endpoints.insert(endpoint.to_owned());
-            if asker != Asker::Unknown {
-                container.asker.send_replace(asker);
+            if querier != DnsClient::Unknown {
+                container.querier.send_replace(querier);
             }
             return container.outcome.subscribe();
         }
 
-        let (asker, told) = watch::channel(asker);
+        let (querier, told) = watch::channel(querier);
         let (outcome, awaited) = watch::channel(None);
-        let container = Container {
-            asker,
+        let container = ServedContainer {
+            querier,
             endpoints: BTreeSet::from([endpoint.to_owned()]),
             server: None,
             outcome,
@@ -223,14 +228,15 @@ impl ContainerDns {
         state.unsupported |= is_unsupported;
     }
 
-    /// Prepares for the end of the daemon: names that Docker's server could answer with the wrong container get no answer.
+    /// Prepares for the end of the daemon: names that Docker's server could answer with the wrong
+    /// container get no answer.
     pub(crate) fn leave_guards(&self) {
         for container in self.state().containers.values() {
             if let Some((RedirectedServer { redirect, .. }, dns)) =
                 container.server.as_ref().zip(self.dns.as_ref())
                 && let Err(error) = redirect.leave_guard(
                     DOCKER_DNS,
-                    &dns.unsafe_with_docker(*container.asker.borrow()),
+                    &dns.unsafe_with_docker(*container.querier.borrow()),
                 )
             {
                 tracing::warn!(
@@ -270,7 +276,7 @@ impl ContainerDns {
         self.end_servers(|_| true).await;
     }
 
-    async fn end_servers(&self, is_selected: impl Fn(&Container) -> bool) {
+    async fn end_servers(&self, is_selected: impl Fn(&ServedContainer) -> bool) {
         let selected: Vec<_> = self
             .state()
             .containers
@@ -284,8 +290,8 @@ impl ContainerDns {
         }
     }
 
-    /// Keeps releasing the held sockets that nobody will claim, such as those of containers that ended while no daemon
-    /// ran. Never returns.
+    /// Keeps releasing the held sockets that nobody will claim, such as those of containers that
+    /// ended while no daemon ran. Never returns.
     pub(crate) async fn release_abandoned(self, endpoints: Endpoints) {
         let will_serve = self.dns.is_some() && self.follows_docker;
 
@@ -300,9 +306,10 @@ impl ContainerDns {
                 .collect();
             wanted.extend(self.state().containers.keys().map(|netns| netns.ino));
 
-            // The previous daemon may have ended before it recorded the namespace; updates claim those soon.
-            let abandoned = weave_sockets::release(|key: &Key, unclaimed| {
-                matches!(key, Key::Container(inode, _) if !wanted.contains(inode))
+            // The previous daemon may have ended before it recorded the namespace; updates claim
+            // those soon.
+            let abandoned = weave_sockets::release(|key: &SocketKey, unclaimed| {
+                matches!(key, SocketKey::Container(inode, _) if !wanted.contains(inode))
                     && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
             });
             for (key, entry) in abandoned {
@@ -318,14 +325,14 @@ impl ContainerDns {
 /// Opens the sockets and the redirection inside the container; the daemon's threads answer.
 async fn start_server(
     ns: &Netns,
-    dns: &Handle,
-    asker: watch::Receiver<Asker>,
+    dns: &DnsServerHandle,
+    querier: watch::Receiver<DnsClient>,
 ) -> io::Result<RedirectedServer> {
     let netns = ns.id().ino;
     let opened = ns.run(move || {
-        let sockets = Sockets::in_container(netns).map_err(io::Error::other)?;
+        let sockets = DnsSockets::in_container(netns).map_err(io::Error::other)?;
         let (redirect, claim) =
-            weave_sockets::open(Key::Container(netns, DnsPart::Redirect), || {
+            weave_sockets::open(SocketKey::Container(netns, DnsPart::Redirect), || {
                 Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS)
             })?;
         redirect.remove_guard();
@@ -336,7 +343,7 @@ async fn start_server(
     Ok(RedirectedServer {
         redirect,
         _claim: claim,
-        _server: dns.start_in_container(sockets, asker)?,
+        _server: dns.start_in_container(sockets, querier)?,
     })
 }
 
@@ -348,9 +355,9 @@ mod tests {
 
     use super::*;
     use weave_dns_server::answer::LocalDomain;
-    use weave_dns_server::server::{Config, Listen};
-    use weave_names::entry::{NameScope, Tags};
-    use weave_names::zone::{Answer, SharedZone};
+    use weave_dns_server::server::{Config, DnsListenMode};
+    use weave_names::entry::{EntryTags, NameScope};
+    use weave_names::zone::{SharedZone, ZoneAnswer};
     use weave_testkit::{in_new_netns, run};
 
     /// Encodes a DNS query for the IPv4 address of `name`.
@@ -431,16 +438,16 @@ mod tests {
         zone
     }
 
-    fn start_dns(zone: SharedZone) -> (Server, ContainerDns) {
+    fn start_dns(zone: SharedZone) -> (DnsServer, ContainerDns) {
         let config = Config {
             local: LocalDomain::new("weave.local", 1).unwrap(),
-            listen: Listen::Follow(0),
+            listen: DnsListenMode::Follow(0),
             fallback_timeout: Duration::from_secs(10),
             resolv_conf: None,
             upstream_port: 53,
             awaits_policy: false,
         };
-        let server = Server::start(config, zone).unwrap();
+        let server = DnsServer::start(config, zone).unwrap();
         let container_dns = ContainerDns::new(Some(server.handle()), true);
         (server, container_dns)
     }
@@ -459,7 +466,7 @@ mod tests {
         let (_server, container_dns) = start_dns(zone());
         for endpoint in ["one", "two"] {
             container_dns
-                .serve(endpoint, ns.clone(), Asker::container("web"))
+                .serve(endpoint, ns.clone(), DnsClient::container("web"))
                 .await
                 .unwrap();
         }
@@ -502,7 +509,7 @@ mod tests {
             .await
             .unwrap();
         container_dns
-            .serve("one", ns.clone(), Asker::container("web"))
+            .serve("one", ns.clone(), DnsClient::container("web"))
             .await
             .unwrap();
 
@@ -510,14 +517,14 @@ mod tests {
             let mut message = [0; 512];
             let (length, client) = docker.recv_from(&mut message).unwrap();
 
-            let other_project = Answer {
+            let other_project = ZoneAnswer {
                 addr: Some([10, 32, 0, 7].into()),
                 ipv6: None,
                 origin: weave_types::name::PeerName::MIN,
                 local: true,
                 reachable: true,
                 scope: NameScope::of("wiki"),
-                tags: Tags::default(),
+                tags: EntryTags::default(),
             };
             zone.write().set("db.weave.local.", vec![other_project]);
 
@@ -534,15 +541,17 @@ mod tests {
     async fn an_old_kernel_is_tried_once() {
         let ns = in_new_netns(|| Netns::current().unwrap());
         let (_server, container_dns) = start_dns(zone());
-        let container = Container {
+        let container = ServedContainer {
             endpoints: BTreeSet::from(["one".to_owned()]),
-            asker: watch::Sender::new(Asker::Unknown),
+            querier: watch::Sender::new(DnsClient::Unknown),
             server: None,
             outcome: watch::Sender::default(),
         };
         container_dns.state().containers.insert(ns.id(), container);
         container_dns.server_started(ns.id(), Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)));
-        let served = container_dns.serve("two", ns, Asker::container("")).await;
+        let served = container_dns
+            .serve("two", ns, DnsClient::container(""))
+            .await;
         assert_eq!(served.unwrap_err(), UNSUPPORTED);
         assert!(container_dns.state().unsupported && container_dns.state().containers.is_empty());
     }

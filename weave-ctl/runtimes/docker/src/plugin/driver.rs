@@ -1,6 +1,8 @@
-//! Docker network driver: creates networks and endpoints, and connects containers to them (control.md 4.9, 4.10).
+//! Docker network driver: creates networks and endpoints, and connects containers to them
+//! (control.md 4.9, 4.10).
 //!
-//! `Plugin` holds the state that all drivers share, and has one method for each call of the driver protocol. A `Driver` describes one of the sockets at which Docker finds the plugin.
+//! `Plugin` holds the state that all drivers share, and has one method for each call of the driver
+//! protocol. A `NetworkDriver` describes one of the sockets at which Docker finds the plugin.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,25 +10,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use weave_containers::{Admission, EndpointId, Event, JoinRequest};
+use weave_containers::{EndpointId, JoinAdmission, JoinRequest, TrackerEvent};
 use weave_linux::netns::HOST_ROOT;
 use weave_linux::{Mac, Netns, mac_text, plugin_pair};
 use weave_types::address::{IpNetwork, ipv4, network};
 use weave_types::usable;
 
-use super::backend::Backend;
-use super::backlog::{Backlog, Removal};
+use super::backend::PluginBackend;
+use super::backlog::{Backlog, PendingRemoval};
 use super::bridge_ipam::LatestAddresses;
-use super::ipam::Promised;
-use super::named::Changes;
-use super::options::{self, Kind, Known, Networks};
-use super::server::Request;
-use super::{Refusal, finishing, routes};
+use super::ipam::PromisedAddresses;
+use super::named::PendingNetworkChanges;
+use super::options::{self, DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore};
+use super::server::PluginRequest;
+use super::{PluginRefusal, finishing, routes};
 use crate::lifecycle::{DockerHost, LifecycleHandle};
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
-pub struct Driver {
+pub struct NetworkDriver {
     /// Name of the driver's socket, without `.sock`.
     pub name: String,
     /// Scope of the driver's networks.
@@ -44,7 +46,7 @@ pub enum IpamDriver {
     Bridge,
 }
 
-impl Driver {
+impl NetworkDriver {
     /// Describes the driver whose socket is at `path`.
     pub(crate) fn at(path: &Path, is_mesh: bool) -> Self {
         Self {
@@ -70,7 +72,8 @@ pub enum DriverScope {
     Global,
     /// Network exists on one host.
     Local,
-    /// Global if the engine has a cluster store, else local: an engine without a store cannot keep global networks.
+    /// Global if the engine has a cluster store, else local: an engine without a store cannot keep
+    /// global networks.
     GlobalIfClusterStore,
 }
 
@@ -86,8 +89,8 @@ impl DriverScope {
     }
 }
 
-/// True if the Docker engine of this host uses a cluster store (possible up to release 20.10). Looks at files and
-/// processes, because the engine may still be starting and cannot be asked.
+/// True if the Docker engine of this host uses a cluster store (possible up to release 20.10).
+/// Looks at files and processes, because the engine may still be starting and cannot be asked.
 fn has_cluster_store(root: &Path) -> bool {
     let processes = fs::read_dir(root.join("proc"))
         .into_iter()
@@ -127,24 +130,24 @@ pub struct Plugin<B> {
     /// Names of the driver with [`IpamDriver::Bridge`], and of that with [`IpamDriver::Mesh`].
     pub drivers: Vec<String>,
     /// Networks with their options.
-    pub networks: Arc<Networks>,
-    /// Whether all networks have a multicast route, if Docker itself runs this plugin (a managed or "v2" plugin).
-    /// Otherwise `None`: each network has its own option.
+    pub networks: Arc<DockerNetworkStore>,
+    /// Whether all networks have a multicast route, if Docker itself runs this plugin (a managed or
+    /// "v2" plugin). Otherwise `None`: each network has its own option.
     pub v2_multicast: Option<bool>,
     /// `None` in the standby process.
-    pub(crate) containers: Option<Containers>,
-    pub(crate) changes: Changes,
-    pub(crate) promised: Promised,
+    pub(crate) containers: Option<ContainerServices>,
+    pub(crate) changes: PendingNetworkChanges,
+    pub(crate) promised: PromisedAddresses,
     pub(crate) latest: LatestAddresses,
 }
 
 /// The parts of the daemon that manage the containers behind the endpoints.
-pub(crate) struct Containers {
+pub(crate) struct ContainerServices {
     pub(crate) host: Arc<DockerHost>,
     pub(crate) lifecycle: LifecycleHandle,
 }
 
-impl<B: Backend> Plugin<B> {
+impl<B: PluginBackend> Plugin<B> {
     /// Carries out the removals that the standby process has confirmed to Docker.
     pub(crate) async fn catch_up(&self) {
         if B::STANDBY {
@@ -153,8 +156,8 @@ impl<B: Backend> Plugin<B> {
 
         for removal in self.backlog.take_removals().await {
             match removal {
-                Removal::Endpoint(id) => self.delete_endpoint(&id).await,
-                Removal::Address(address) => {
+                PendingRemoval::Endpoint(id) => self.delete_endpoint(&id).await,
+                PendingRemoval::Address(address) => {
                     self.promised.remove(address.into());
                     if let Err(error) = self.backend.release(address.into()).await {
                         tracing::info!(
@@ -169,7 +172,7 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Handles `CreateNetwork`.
-    pub(super) fn create_network(&self, request: &Request) -> Result<(), Refusal> {
+    pub(super) fn create_network(&self, request: &PluginRequest) -> Result<(), PluginRefusal> {
         // Docker sends this request for each network on each node to a managed plugin.
         let multicast = match self.v2_multicast {
             Some(multicast) => Some(multicast),
@@ -187,10 +190,10 @@ impl<B: Backend> Plugin<B> {
             .collect();
         subnets.iter().copied().try_for_each(usable::subnet)?;
 
-        let mut known = Known {
+        let mut known = DockerNetworkRecord {
             multicast,
             internal: request.option("com.docker.network.internal") == Some(&Value::Bool(true)),
-            ..Known::of_request(request)
+            ..DockerNetworkRecord::of_request(request)
         };
         for subnet in request
             .ipv4_data
@@ -201,30 +204,39 @@ impl<B: Backend> Plugin<B> {
             known.add_subnet(&subnet.pool, &subnet.gateway, &subnet.aux_addresses);
             known.kind = match subnet.address_space.as_str() {
                 "weavelocal" | "weaveglobal" => known.kind_in(&self.backend.networks()),
-                "LocalDefault" if self.can_look_up() => Kind::Unchecked,
-                _ => Kind::Foreign,
+                "LocalDefault" if self.can_look_up() => DockerNetworkKind::Unchecked,
+                _ => DockerNetworkKind::Foreign,
             };
         }
 
         if known.is_named() && subnets.iter().any(IpNetwork::is_ipv6) {
-            return Err(Refusal::NamedIpv6);
+            return Err(PluginRefusal::NamedIpv6);
         }
         if known.is_named() && subnets.len() > 1 {
-            return Err(Refusal::SeveralSubnets);
+            return Err(PluginRefusal::SeveralSubnets);
         }
         if known.internal && !known.is_named() {
-            return Err(Refusal::NotInternal);
+            return Err(PluginRefusal::NotInternal);
         }
 
         self.add_network(&request.network_id, known)
     }
 
-    /// Handles `CreateEndpoint`. The answer has the addresses that Docker has not chosen itself; it refuses others.
-    pub(super) async fn create_endpoint(&self, request: &Request) -> Result<Value, Refusal> {
-        let interface = request.interface.as_ref().ok_or(Refusal::NoInterface)?;
+    /// Handles `CreateEndpoint`. The answer has the addresses that Docker has not chosen itself; it
+    /// refuses others.
+    pub(super) async fn create_endpoint(
+        &self,
+        request: &PluginRequest,
+    ) -> Result<Value, PluginRefusal> {
+        let interface = request
+            .interface
+            .as_ref()
+            .ok_or(PluginRefusal::NoInterface)?;
         let given = match interface.mac_address.as_str() {
             "" => None,
-            text => Some(parse_mac(text).ok_or_else(|| Refusal::Address("MAC", text.to_owned()))?),
+            text => Some(
+                parse_mac(text).ok_or_else(|| PluginRefusal::Address("MAC", text.to_owned()))?,
+            ),
         };
 
         let given_addrs = [&interface.address, &interface.address_ipv6];
@@ -268,18 +280,18 @@ impl<B: Backend> Plugin<B> {
     }
 
     async fn end_services(&self, id: &str) {
-        if let Some(Containers { host, lifecycle }) = &self.containers {
-            lifecycle.send(Event::EndpointLeft(EndpointId::new(id)));
+        if let Some(ContainerServices { host, lifecycle }) = &self.containers {
+            lifecycle.send(TrackerEvent::EndpointLeft(EndpointId::new(id)));
             host.dns.leave(id).await;
         }
     }
 
     /// Waits until the container may have the endpoint.
-    async fn admit(&self, request: &Request) -> Result<Admission, Refusal> {
+    async fn admit(&self, request: &PluginRequest) -> Result<JoinAdmission, PluginRefusal> {
         let mut wants_multicast_route = self.multicast(&request.network_id).await?;
 
-        let Some(Containers { host, lifecycle }) = &self.containers else {
-            return Ok(Admission {
+        let Some(ContainerServices { host, lifecycle }) = &self.containers else {
+            return Ok(JoinAdmission {
                 has_multicast_route: wants_multicast_route,
             });
         };
@@ -298,11 +310,12 @@ impl<B: Backend> Plugin<B> {
             host_has_rules: host.may_have_rules(),
         });
 
-        Ok(answer.await.ok_or(Refusal::NotRunning)??)
+        Ok(answer.await.ok_or(PluginRefusal::NotRunning)??)
     }
 
-    /// Handles `Join`. Docker appends a number to the prefix, and adds an interface with a default route.
-    pub(super) async fn join(&self, request: &Request) -> Result<Value, Refusal> {
+    /// Handles `Join`. Docker appends a number to the prefix, and adds an interface with a default
+    /// route.
+    pub(super) async fn join(&self, request: &PluginRequest) -> Result<Value, PluginRefusal> {
         let admission = self.admit(request).await?;
 
         // Type 1: directly connected, without a gateway.
@@ -340,19 +353,20 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Returns whether a network has a multicast route. Docker is asked about an unknown one.
-    async fn multicast(&self, network: &str) -> Result<bool, Refusal> {
+    async fn multicast(&self, network: &str) -> Result<bool, PluginRefusal> {
         if let Some(multicast) = self.v2_multicast {
             return Ok(multicast);
         }
 
         if self.networks.get(network).is_none() {
             match self.look_up().await {
-                Ok(()) | Err(Refusal::Undescribed) => {}
+                Ok(()) | Err(PluginRefusal::Undescribed) => {}
                 Err(refusal) => return Err(refusal),
             }
         }
 
-        // Docker is silent while it starts. A needless route does less harm than a container that stays down.
+        // Docker is silent while it starts. A needless route does less harm than a container that
+        // stays down.
         let known = self.networks.get(network);
         Ok(known.is_none_or(|known| known.multicast.unwrap_or(known.held.is_some())))
     }

@@ -1,5 +1,5 @@
-//! Completes the network of a container of the network driver, once Docker has set up its interfaces (control.md 4.9): the filters
-//! on `docker_gwbridge`, and `/etc/hosts`.
+//! Completes the network of a container of the network driver, once Docker has set up its
+//! interfaces (control.md 4.9): the filters on `docker_gwbridge`, and `/etc/hosts`.
 
 use std::io;
 use std::net::IpAddr;
@@ -7,23 +7,23 @@ use std::path::Path;
 
 use serde_json::Value;
 use weave_endpoints::on_host;
-use weave_linux::hosts_file::{self, Lines};
-use weave_linux::plugin_pair::{self, Interface};
-use weave_linux::problems::Feature;
+use weave_linux::hosts_file::{self, HostsFileLines};
+use weave_linux::plugin_pair::{self, PluginInterface};
+use weave_linux::problems::ContainerFeature;
 use weave_linux::{NetError, Netlink, Netns, gwbridge, parse_mac, routes};
 use weave_types::address::network;
 
 use crate::lifecycle::DockerHost;
 use crate::{DockerContainer, client};
 
-const HAIRPIN: Feature = Feature {
+const HAIRPIN: ContainerFeature = ContainerFeature {
     effect: "weave containers on this host can't reach the published ports at the host's address",
     advice: "connect to the container by its name, or remove userland-proxy from /etc/docker/daemon.json and restart Docker",
 };
 
 /// Moment at which the steps run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Occasion {
+pub(crate) enum FinishingTrigger {
     /// The container has joined a network.
     Join,
     /// Docker has described the running container.
@@ -35,7 +35,7 @@ pub(crate) async fn complete(
     host: &DockerHost,
     ns: &Netns,
     container: &DockerContainer,
-    occasion: Occasion,
+    occasion: FinishingTrigger,
 ) -> Result<(), NetError> {
     let netlink = host.endpoints.netlink();
     let _only_one = host
@@ -46,9 +46,9 @@ pub(crate) async fn complete(
 
     // The default route is Docker's last step.
     if routes::has_default(&guest).await?
-        && let Some(port) = gwbridge::Port::find(netlink, ns).await?
+        && let Some(port) = gwbridge::GwbridgePort::find(netlink, ns).await?
     {
-        if occasion == Occasion::Join {
+        if occasion == FinishingTrigger::Join {
             port.confine_starting(&guest).await?;
         }
         check_hairpin(&port, container);
@@ -63,10 +63,10 @@ pub(crate) async fn complete(
     Ok(())
 }
 
-/// Confines the container with the full ID `id` to the addresses that Docker has recorded for it on `docker_gwbridge`. They replace
-/// those that were read in the starting container.
+/// Confines the container with the full ID `id` to the addresses that Docker has recorded for it on
+/// `docker_gwbridge`. They replace those that were read in the starting container.
 pub(crate) async fn confine(host: &DockerHost, id: &str, ns: &Netns) -> Result<(), NetError> {
-    let Some(port) = gwbridge::Port::find(host.endpoints.netlink(), ns).await? else {
+    let Some(port) = gwbridge::GwbridgePort::find(host.endpoints.netlink(), ns).await? else {
         return Ok(());
     };
 
@@ -113,14 +113,19 @@ pub(super) async fn remove_from_hosts(host: &DockerHost, endpoint: &str) {
     }
 }
 
-/// Corrects the line for one address in the hosts file of a starting container. Its first update reports a failure.
+/// Corrects the line for one address in the hosts file of a starting container. Its first update
+/// reports a failure.
 pub(crate) fn correct_hosts_early(container: &DockerContainer, address: IpAddr) {
     let _ = edit_hosts(container.hosts_file.as_deref(), &container.id, |lines| {
         lines.unmap(address)
     });
 }
 
-fn correct_hosts(container: &DockerContainer, interfaces: &[Interface], occasion: Occasion) {
+fn correct_hosts(
+    container: &DockerContainer,
+    interfaces: &[PluginInterface],
+    occasion: FinishingTrigger,
+) {
     if interfaces.is_empty() {
         return;
     }
@@ -135,14 +140,14 @@ fn correct_hosts(container: &DockerContainer, interfaces: &[Interface], occasion
     });
 
     // A running container may have put anything into the file.
-    if edited.is_ok() || occasion == Occasion::Join {
+    if edited.is_ok() || occasion == FinishingTrigger::Join {
         for interface in interfaces {
             hosts_file::FEATURE.record_at(interface.port.index, edited.as_ref().copied());
         }
     }
 }
 
-fn check_hairpin(port: &gwbridge::Port, container: &DockerContainer) {
+fn check_hairpin(port: &gwbridge::GwbridgePort, container: &DockerContainer) {
     let link = port.link();
 
     // Docker sets this flag exactly if it runs without its proxy.
@@ -152,8 +157,13 @@ fn check_hairpin(port: &gwbridge::Port, container: &DockerContainer) {
     }
 }
 
-/// Edits the hosts file of the container with this ID, unless the user has mounted another one in its place.
-fn edit_hosts(file: Option<&Path>, id: &str, change: impl FnOnce(&mut Lines)) -> io::Result<()> {
+/// Edits the hosts file of the container with this ID, unless the user has mounted another one in
+/// its place.
+fn edit_hosts(
+    file: Option<&Path>,
+    id: &str,
+    change: impl FnOnce(&mut HostsFileLines),
+) -> io::Result<()> {
     match file {
         Some(file) if file.ends_with(format!("{id}/hosts")) => {
             hosts_file::edit(&on_host(file), change)

@@ -1,7 +1,8 @@
 //! IPAM driver: address pools of Docker networks, backed by the weave allocator (control.md 4.9).
 //!
-//! The allocator knows only IPv4 addresses. In an IPv6 pool (`docker network create --ipv6`), an allocated IPv4 address
-//! stands for the IPv6 address at the same offset, so that no two hosts use the same one.
+//! The allocator knows only IPv4 addresses. In an IPv6 pool (`docker network create --ipv6`), an
+//! allocated IPv4 address stands for the IPv6 address at the same offset, so that no two hosts use
+//! the same one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,10 +13,10 @@ use std::time::{Duration, Instant};
 use weave_types::address::{Address, Cidr, CidrError, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::Refusal;
-use super::backend::Backend;
+use super::PluginRefusal;
+use super::backend::PluginBackend;
 use super::driver::Plugin;
-use super::server::Request;
+use super::server::PluginRequest;
 
 /// Time within which Docker creates the endpoint for an address that it has asked for.
 const UNTIL_ENDPOINT: Duration = Duration::from_secs(60);
@@ -24,9 +25,9 @@ const SMALL_RANGE: u8 = 28;
 
 /// Addresses that Docker has asked for, but that no interface has yet.
 #[derive(Default)]
-pub(crate) struct Promised(Mutex<BTreeMap<IpAddr, Instant>>);
+pub(crate) struct PromisedAddresses(Mutex<BTreeMap<IpAddr, Instant>>);
 
-impl Promised {
+impl PromisedAddresses {
     fn current(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Instant>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, since| since.elapsed() < UNTIL_ENDPOINT);
@@ -52,20 +53,20 @@ impl Promised {
 
 /// Address that Docker asks for.
 #[derive(Clone, Copy)]
-enum Choice<'a> {
+enum AddressChoice<'a> {
     Exact(IpAddr),
     AnyBut(&'a BTreeSet<Address>),
 }
 
 /// Addresses of a Docker network. Its text is the ID by which Docker refers to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pool {
+pub(super) enum AddressPool {
     /// Subnet, and the range within it to allocate from.
     V4(Cidr, Cidr),
     V6(Ipv6Range),
 }
 
-impl fmt::Display for Pool {
+impl fmt::Display for AddressPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::V4(subnet, range) => write!(f, "weave-{subnet}-{range}"),
@@ -74,13 +75,14 @@ impl fmt::Display for Pool {
     }
 }
 
-impl Pool {
-    /// Reads the pool of `RequestPool`. The defaults stand in for a subnet that the request does not name.
+impl AddressPool {
+    /// Reads the pool of `RequestPool`. The defaults stand in for a subnet that the request does
+    /// not name.
     pub(super) fn from_request(
-        request: &Request,
+        request: &PluginRequest,
         default: Cidr,
         default6: Option<Ipv6Range>,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, PluginRefusal> {
         let pool = request.pool.as_str();
         if !request.v6 {
             let subnet = parse_subnet_or(pool, default)?;
@@ -92,10 +94,10 @@ impl Pool {
         }
 
         if !request.sub_pool.is_empty() {
-            return Err(Refusal::Ipv6Range);
+            return Err(PluginRefusal::Ipv6Range);
         }
         if pool.is_empty() {
-            return default6.map(Self::V6).ok_or(Refusal::NoIpv6Subnet);
+            return default6.map(Self::V6).ok_or(PluginRefusal::NoIpv6Subnet);
         }
 
         let range = default6.map_or(default, |all| all.range());
@@ -103,8 +105,8 @@ impl Pool {
     }
 
     /// Parses the ID of a pool.
-    pub(super) fn from_id(id: &str, default: Cidr) -> Result<Self, Refusal> {
-        Self::parse_id(id, default).ok_or_else(|| Refusal::Pool(id.to_owned()))
+    pub(super) fn from_id(id: &str, default: Cidr) -> Result<Self, PluginRefusal> {
+        Self::parse_id(id, default).ok_or_else(|| PluginRefusal::Pool(id.to_owned()))
     }
 
     fn parse_id(id: &str, default: Cidr) -> Option<Self> {
@@ -156,29 +158,29 @@ impl Pool {
     /// Claims or allocates an address. `docker` is the address of the engine.
     async fn take(
         self,
-        backend: &impl Backend,
-        wanted: Choice<'_>,
+        backend: &impl PluginBackend,
+        wanted: AddressChoice<'_>,
         docker: &str,
-    ) -> Result<IpNetwork, Refusal> {
+    ) -> Result<IpNetwork, PluginRefusal> {
         let (subnet, range, docker) = match self {
             Self::V4(subnet, range) => (subnet, range, docker),
             Self::V6(range) => (range.range(), range.range(), ""),
         };
 
         let addr = match wanted {
-            Choice::Exact(ip) => {
+            AddressChoice::Exact(ip) => {
                 let last = self
                     .to_docker(subnet.range().end - 1)
                     .unwrap_or(self.subnet());
                 let addr = self
                     .to_allocator(ip)
-                    .ok_or(Refusal::Beyond(ip, last.ip()))?;
+                    .ok_or(PluginRefusal::Beyond(ip, last.ip()))?;
                 backend
                     .claim(Cidr { addr, ..subnet })
                     .await
                     .map(|()| addr)?
             }
-            Choice::AnyBut(excluded) => {
+            AddressChoice::AnyBut(excluded) => {
                 backend
                     .allocate(range, excluded.clone(), docker)
                     .await?
@@ -187,10 +189,10 @@ impl Pool {
         };
 
         self.to_docker(addr)
-            .ok_or_else(|| Refusal::Pool(self.to_string()))
+            .ok_or_else(|| PluginRefusal::Pool(self.to_string()))
     }
 
-    async fn release(self, backend: &impl Backend, ip: IpAddr) -> Result<(), Refusal> {
+    async fn release(self, backend: &impl PluginBackend, ip: IpAddr) -> Result<(), PluginRefusal> {
         match self.to_allocator(ip) {
             Some(addr) => backend.release(addr).await,
             None => Ok(()),
@@ -198,23 +200,26 @@ impl Pool {
     }
 }
 
-impl<B: Backend> Plugin<B> {
+impl<B: PluginBackend> Plugin<B> {
     /// Handles `RequestAddress`.
     pub(super) async fn request_address(
         &self,
-        pool: Pool,
+        pool: AddressPool,
         wanted: &str,
-    ) -> Result<IpNetwork, Refusal> {
+    ) -> Result<IpNetwork, PluginRefusal> {
         if B::STANDBY {
-            return Err(Refusal::NotRunning);
+            return Err(PluginRefusal::NotRunning);
         }
 
         let wanted = parse_address(wanted)?;
-        // Each host asks for the same gateway and auxiliary addresses, so they are avoided instead of claimed.
+        // Each host asks for the same gateway and auxiliary addresses, so they are avoided instead
+        // of claimed.
         if let Some(IpAddr::V4(ip)) = wanted
             && self.is_creating(pool)
         {
-            return pool.to_docker(ip.into()).ok_or(Refusal::Outside(ip.into()));
+            return pool
+                .to_docker(ip.into())
+                .ok_or(PluginRefusal::Outside(ip.into()));
         }
 
         self.hold_pool(pool).await?;
@@ -228,30 +233,31 @@ impl<B: Backend> Plugin<B> {
         };
 
         if self.is_reserved(pool, ip) {
-            return Err(Refusal::InUse(ip));
+            return Err(PluginRefusal::InUse(ip));
         }
         self.promise(pool, ip).await
     }
 
-    /// Takes any free address of a pool. The allocator takes an `ip_range` for a subnet, and skips its first and last address.
+    /// Takes any free address of a pool. The allocator takes an `ip_range` for a subnet, and skips
+    /// its first and last address.
     async fn take_any(
         &self,
-        pool: Pool,
+        pool: AddressPool,
         excluded: &BTreeSet<Address>,
-    ) -> Result<IpNetwork, Refusal> {
-        if let Pool::V4(_, range) = pool
+    ) -> Result<IpNetwork, PluginRefusal> {
+        if let AddressPool::V4(_, range) = pool
             && range.prefix_len >= SMALL_RANGE
         {
             if let Some(claimed) = self.claim_end_of_range(pool, excluded).await {
                 return Ok(claimed);
             }
             if range.size() <= 2 {
-                return Err(Refusal::RangeFull(range));
+                return Err(PluginRefusal::RangeFull(range));
             }
         }
 
         match self.allocate(pool, excluded).await {
-            Err(full @ Refusal::RangeFull(_)) => {
+            Err(full @ PluginRefusal::RangeFull(_)) => {
                 self.claim_end_of_range(pool, excluded).await.ok_or(full)
             }
             allocated => allocated,
@@ -261,10 +267,10 @@ impl<B: Backend> Plugin<B> {
     /// Claims the first or last address of a named network's `ip_range`.
     async fn claim_end_of_range(
         &self,
-        pool: Pool,
+        pool: AddressPool,
         excluded: &BTreeSet<Address>,
     ) -> Option<IpNetwork> {
-        let Pool::V4(subnet, range) = pool else {
+        let AddressPool::V4(subnet, range) = pool else {
             return None;
         };
         if !self.backend.networks().admits(subnet) {
@@ -284,9 +290,9 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Claims an address, unless another request has just done so.
-    async fn promise(&self, pool: Pool, ip: IpAddr) -> Result<IpNetwork, Refusal> {
+    async fn promise(&self, pool: AddressPool, ip: IpAddr) -> Result<IpNetwork, PluginRefusal> {
         if !self.promised.add(ip) {
-            return Err(Refusal::InUse(ip));
+            return Err(PluginRefusal::InUse(ip));
         }
 
         let claimed = self.claim(pool, ip).await;
@@ -298,15 +304,16 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Holds the named network of a pool, if it has one.
-    async fn hold_pool(&self, pool: Pool) -> Result<(), Refusal> {
+    async fn hold_pool(&self, pool: AddressPool) -> Result<(), PluginRefusal> {
         let is_named =
-            matches!(pool, Pool::V4(subnet, _) if self.backend.networks().admits(subnet));
+            matches!(pool, AddressPool::V4(subnet, _) if self.backend.networks().admits(subnet));
         if is_named && self.networks.with_pool(pool).is_empty() {
             // `CreateEndpoint` asks again, and reports a failure.
             let _ = self.look_up().await;
         }
 
-        // If several Docker networks have this pool, `CreateEndpoint` refuses those that have no right to it.
+        // If several Docker networks have this pool, `CreateEndpoint` refuses those that have no
+        // right to it.
         let mut outcome = Ok(());
         for id in self.networks.with_pool(pool).into_keys() {
             outcome = self.settle(&id).await.map(drop);
@@ -319,34 +326,34 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Returns the addresses of a pool that no container may get, and that were never allocated.
-    fn reserved(&self, pool: Pool) -> BTreeSet<Address> {
+    fn reserved(&self, pool: AddressPool) -> BTreeSet<Address> {
         let networks = self.networks.with_pool(pool).into_values();
 
         networks.flat_map(|known| known.reserved).collect()
     }
 
-    fn is_reserved(&self, pool: Pool, ip: IpAddr) -> bool {
+    fn is_reserved(&self, pool: AddressPool, ip: IpAddr) -> bool {
         matches!(ip, IpAddr::V4(ip) if self.reserved(pool).contains(&ip.into()))
     }
 
-    async fn claim(&self, pool: Pool, ip: IpAddr) -> Result<IpNetwork, Refusal> {
+    async fn claim(&self, pool: AddressPool, ip: IpAddr) -> Result<IpNetwork, PluginRefusal> {
         if let IpAddr::V4(v4) = ip
             && self.backend.is_in_use(v4.into()).await?
         {
-            return Err(Refusal::InUse(ip));
+            return Err(PluginRefusal::InUse(ip));
         }
-        pool.take(&self.backend, Choice::Exact(ip), &self.docker)
+        pool.take(&self.backend, AddressChoice::Exact(ip), &self.docker)
             .await
     }
 
     async fn allocate(
         &self,
-        pool: Pool,
+        pool: AddressPool,
         excluded: &BTreeSet<Address>,
-    ) -> Result<IpNetwork, Refusal> {
+    ) -> Result<IpNetwork, PluginRefusal> {
         loop {
             let address = pool
-                .take(&self.backend, Choice::AnyBut(excluded), &self.docker)
+                .take(&self.backend, AddressChoice::AnyBut(excluded), &self.docker)
                 .await?;
             // The allocator doesn't know that another request is about to claim this one.
             if self.promised.add(address.ip()) {
@@ -356,7 +363,11 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Handles `ReleaseAddress`.
-    pub(super) async fn release_address(&self, pool: Pool, address: &str) -> Result<(), Refusal> {
+    pub(super) async fn release_address(
+        &self,
+        pool: AddressPool,
+        address: &str,
+    ) -> Result<(), PluginRefusal> {
         let Some(ip) = parse_address(address)? else {
             return Ok(());
         };
@@ -378,13 +389,13 @@ fn parse_subnet_or(text: &str, default: Cidr) -> Result<Cidr, CidrError> {
 }
 
 /// Parses an address, to which Docker may append a prefix length.
-pub(super) fn parse_address(text: &str) -> Result<Option<IpAddr>, Refusal> {
+pub(super) fn parse_address(text: &str) -> Result<Option<IpAddr>, PluginRefusal> {
     text.split('/')
         .next()
         .filter(|bare| !bare.is_empty())
         .map(str::parse)
         .transpose()
-        .map_err(|_| Refusal::Address("IP", text.to_owned()))
+        .map_err(|_| PluginRefusal::Address("IP", text.to_owned()))
 }
 
 #[cfg(test)]
@@ -397,14 +408,14 @@ mod tests {
     }
 
     fn pool(pool: &str, sub_pool: &str, v6: bool, has_default6: bool) -> Result<String, String> {
-        let request = Request {
+        let request = PluginRequest {
             pool: pool.to_owned(),
             sub_pool: sub_pool.to_owned(),
             v6,
-            ..Request::default()
+            ..PluginRequest::default()
         };
         let default6 = has_default6.then(|| Ipv6Range::new(default(), "fd77::/64").unwrap());
-        let pool = Pool::from_request(&request, default(), default6);
+        let pool = AddressPool::from_request(&request, default(), default6);
         pool.map(|pool| pool.to_string())
             .map_err(|error| error.to_string())
     }
@@ -425,15 +436,15 @@ mod tests {
         ] {
             assert_eq!(pool(given, sub, v6, true).unwrap(), id);
             assert_eq!(
-                Pool::from_id(id, "10.0.0.0/8".parse().unwrap())
+                AddressPool::from_id(id, "10.0.0.0/8".parse().unwrap())
                     .unwrap()
                     .to_string(),
                 id
             );
         }
         assert_eq!(
-            Pool::from_id("weavepool", default()).unwrap(),
-            Pool::V4(default(), default())
+            AddressPool::from_id("weavepool", default()).unwrap(),
+            AddressPool::V4(default(), default())
         );
     }
 
@@ -456,7 +467,7 @@ mod tests {
             "weave6-x-fd77::/64",
             "other",
         ] {
-            let error = Pool::from_id(bad, default()).unwrap_err();
+            let error = AddressPool::from_id(bad, default()).unwrap_err();
             assert_eq!(error.to_string(), format!("Unrecognized pool ID: {bad}"));
         }
     }

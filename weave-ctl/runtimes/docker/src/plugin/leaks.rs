@@ -1,6 +1,7 @@
 //! Releases the addresses that Docker has given up without telling the daemon.
 //!
-//! Docker releases an address only once, and that call is lost if no daemon runs, as when Docker starts first after a power cut.
+//! Docker releases an address only once, and that call is lost if no daemon runs, as when Docker
+//! starts first after a power cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,13 +12,14 @@ use weave_endpoints::{Endpoints, Error};
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::Refusal;
-use super::backend::{Backend as _, plugin_addresses};
+use super::PluginRefusal;
+use super::backend::{PluginBackend as _, plugin_addresses};
 use super::driver::Plugin;
 use super::ipam::parse_address;
 use crate::client;
 
-/// Time for which an address must be unused before it is released. Docker lists the address of a starting container only after a while.
+/// Time for which an address must be unused before it is released. Docker lists the address of a
+/// starting container only after a while.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Addresses that nothing seems to use, with the time since which that is so.
@@ -38,12 +40,13 @@ impl UnusedAddresses {
 }
 
 impl Plugin<Endpoints> {
-    /// Compares the addresses that were allocated for Docker with its running `containers`, and its networks.
+    /// Compares the addresses that were allocated for Docker with its running `containers`, and its
+    /// networks.
     pub(super) async fn release_leaked(
         &self,
         containers: &[Value],
         unused: &mut UnusedAddresses,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PluginRefusal> {
         // The allocator records an address of Docker under the address itself.
         let owners = self.backend.control().owners().await.map_err(Error::from)?;
         let mut candidates: BTreeSet<Ipv4Addr> = owners
@@ -102,8 +105,9 @@ fn addresses_of_container(container: &Value) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Returns the allocator's addresses for the gateway and auxiliary addresses in one IPAM configuration of a network. In an IPv6
-/// subnet, also those in `stand_ins` that stand for the `used` addresses (see [`super::ipam`]).
+/// Returns the allocator's addresses for the gateway and auxiliary addresses in one IPAM
+/// configuration of a network. In an IPv6 subnet, also those in `stand_ins` that stand for the
+/// `used` addresses (see [`super::ipam`]).
 fn held_by_subnet(
     config: &Value,
     used: &BTreeSet<IpAddr>,

@@ -8,7 +8,7 @@ use weave_api_types::Notice;
 use weave_types::address::Cidr;
 use weave_types::network::Networks;
 
-use super::options::{self, Kind, Known};
+use super::options::{self, DockerNetworkKind, DockerNetworkRecord};
 use crate::client::{self, DockerError};
 use crate::placement::{PROJECT_LABEL, SavedPlacement};
 
@@ -22,7 +22,7 @@ const BUILT_IN_POOLS: [(&str, u64); 2] = [("172.16.0.0/12", 16), ("192.168.0.0/1
 /// Network in the list.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Listed {
+pub(super) struct ListedDockerNetwork {
     pub(super) id: String,
     pub(super) name: String,
     driver: String,
@@ -35,14 +35,14 @@ pub(super) struct Listed {
 }
 
 /// Returns all networks of the engine at `host`.
-pub(super) async fn list(host: &str) -> Result<Vec<Listed>, DockerError> {
+pub(super) async fn list(host: &str) -> Result<Vec<ListedDockerNetwork>, DockerError> {
     client::get(host, "/networks").await
 }
 
-/// Returns a warning if bridge networks have names that `is_named` accepts, as on a host without `weave compose setup`, or if a
-/// project has got them since that command.
+/// Returns a warning if bridge networks have names that `is_named` accepts, as on a host without
+/// `weave compose setup`, or if a project has got them since that command.
 pub(super) fn local_bridges(
-    listed: &[Listed],
+    listed: &[ListedDockerNetwork],
     drivers: &[String],
     is_named: impl Fn(&str) -> bool,
 ) -> Option<Notice> {
@@ -70,8 +70,9 @@ fn cidr(value: &Value) -> Option<Cidr> {
     value.as_str()?.parse().ok()
 }
 
-/// Returns whether Docker has chosen the subnet of an IPAM configuration. `info` is the engine's description of itself.
-/// Docker doesn't say so, but a new network shows a gateway only then, or if the user has given both.
+/// Returns whether Docker has chosen the subnet of an IPAM configuration. `info` is the engine's
+/// description of itself. Docker doesn't say so, but a new network shows a gateway only then, or if
+/// the user has given both.
 #[must_use]
 pub fn is_automatic(config: &Value, info: &Value) -> bool {
     let Some(subnet) = cidr(&config["Subnet"]) else {
@@ -92,18 +93,21 @@ pub fn is_automatic(config: &Value, info: &Value) -> bool {
     }
 }
 
-/// Returns whether a subnet is from one of Docker's address pools, which divides `base` into subnets with the prefix length `size`.
+/// Returns whether a subnet is from one of Docker's address pools, which divides `base` into
+/// subnets with the prefix length `size`.
 fn is_from_pool(subnet: Cidr, base: Option<Cidr>, size: Option<u64>) -> bool {
     size == Some(u64::from(subnet.prefix_len)) && base.is_some_and(|base| base.includes(subnet))
 }
 
-impl Listed {
-    /// Returns whether the network has one of these drivers, or is a bridge that gets its addresses from the first.
+impl ListedDockerNetwork {
+    /// Returns whether the network has one of these drivers, or is a bridge that gets its addresses
+    /// from the first.
     pub(super) fn is_of(&self, drivers: &[String]) -> bool {
         (!self.driver.is_empty() && drivers.contains(&self.driver)) || self.is_bridge_of(drivers)
     }
 
-    /// Returns whether Compose has created the network for a project that is set up for weave, and has allocated its addresses.
+    /// Returns whether Compose has created the network for a project that is set up for weave, and
+    /// has allocated its addresses.
     fn is_new_in_project(&self) -> bool {
         let project = self
             .labels
@@ -135,12 +139,12 @@ impl Listed {
         host: &str,
         drivers: &[String],
         table: &Networks,
-    ) -> Result<Known, DockerError> {
+    ) -> Result<DockerNetworkRecord, DockerError> {
         let mut known = self.properties();
         let allocator = self.ipam["Driver"].as_str().unwrap_or_default();
 
         if self.is_bridge_of(drivers) {
-            known.kind = Kind::Bridge;
+            known.kind = DockerNetworkKind::Bridge;
         } else if matches!(allocator, "" | "default") {
             let info: Value = client::get(host, "/info").await?;
             if self.scope == "local"
@@ -149,7 +153,7 @@ impl Listed {
                     .iter()
                     .any(|config| is_automatic(config, &info))
             {
-                known.kind = Kind::Duplicating;
+                known.kind = DockerNetworkKind::Duplicating;
             }
         } else if drivers.iter().any(|driver| driver == allocator) {
             known.kind = known.kind_in(table);
@@ -158,7 +162,7 @@ impl Listed {
         Ok(known)
     }
 
-    fn properties(&self) -> Known {
+    fn properties(&self) -> DockerNetworkRecord {
         let given = self
             .options
             .iter()
@@ -168,11 +172,13 @@ impl Listed {
             given.map(|(name, value)| (name.as_str(), value.clone())),
         );
 
-        let mut known = Known {
+        let mut known = DockerNetworkRecord {
             name: Some(self.name.clone()),
             internal: self.internal,
             multicast: multicast.unwrap_or_default(),
-            ..Known::with_options(|name| self.options.as_ref()?.get(name).map(String::as_str))
+            ..DockerNetworkRecord::with_options(|name| {
+                self.options.as_ref()?.get(name).map(String::as_str)
+            })
         };
 
         for config in self.configs() {
@@ -186,7 +192,8 @@ impl Listed {
         known
     }
 
-    /// Returns a warning if this is a gateway bridge that connects its containers. The one that Docker creates doesn't.
+    /// Returns a warning if this is a gateway bridge that connects its containers. The one that
+    /// Docker creates doesn't.
     pub(super) fn open_gateway(&self) -> Option<Notice> {
         const ICC: &str = "com.docker.network.bridge.enable_icc";
 
@@ -211,10 +218,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_named_network_stays_one_without_its_pool() {
-        let listed = Listed {
+        let listed = ListedDockerNetwork {
             driver: BRIDGE.to_owned(),
             ipam: json!({"Driver": "weave", "Config": [{"Subnet": "10.40.0.0/22"}]}),
-            ..Listed::default()
+            ..ListedDockerNetwork::default()
         };
         let described = listed
             .describe("", &["weave".to_owned()], &Networks::default())
@@ -241,11 +248,11 @@ mod tests {
     fn bridges_with_the_names_of_named_networks_are_reported() {
         let drivers = ["weave".to_owned()];
         let listed = [("shop", "default"), ("back", "weave"), ("own", "default")].map(
-            |(name, allocator)| Listed {
+            |(name, allocator)| ListedDockerNetwork {
                 name: name.to_owned(),
                 driver: BRIDGE.to_owned(),
                 ipam: json!({"Driver": allocator}),
-                ..Listed::default()
+                ..ListedDockerNetwork::default()
             },
         );
         let notice = local_bridges(&listed, &drivers, |name| name != "own");

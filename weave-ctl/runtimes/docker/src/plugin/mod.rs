@@ -1,10 +1,12 @@
-//! Docker network plugins (control.md 4.9, 4.10): libnetwork's remote driver protocol, JSON over HTTP on Unix sockets.
+//! Docker network plugins (control.md 4.9, 4.10): libnetwork's remote driver protocol, JSON over
+//! HTTP on Unix sockets.
 //!
-//! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam` its IPAM
-//! driver, and `bridge_ipam` the one for named networks. `finishing` completes the network of a container, and `container_dns` answers its DNS queries.
-//! `named` ties Docker's networks to named networks, with the help of Docker's `listing`.
-//! [`network`] manages the Docker network `weave`. [`options`] and [`record`] are state files. `standby` answers
-//! Docker while the daemon does not, and leaves it a `backlog`.
+//! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam`
+//! its IPAM driver, and `bridge_ipam` the one for named networks. `finishing` completes the network
+//! of a container, and `container_dns` answers its DNS queries. `named` ties Docker's networks to
+//! named networks, with the help of Docker's `listing`. [`network`] manages the Docker network
+//! `weave`. [`options`] and [`record`] are state files. `standby` answers Docker while the daemon
+//! does not, and leaves it a `backlog`.
 
 pub(crate) mod backend;
 pub(crate) mod backlog;
@@ -33,12 +35,13 @@ use weave_types::address::{Cidr, CidrError};
 use weave_types::ipv6_range::PrefixError;
 use weave_types::network::{InvalidName, Network};
 
-/// Code in the refusals whose cause is that the daemon, or a host that it needs, is unavailable. Docker saves only the text of an error.
+/// Code in the refusals whose cause is that the daemon, or a host that it needs, is unavailable.
+/// Docker saves only the text of an error.
 const UNAVAILABLE_CODE: &str = "[weave-unavailable]";
 
 /// Reason why a request of Docker is refused. Docker shows the text to the user.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum PluginRefusal {
     #[error("weave is not running on this host; run 'weave doctor' to see why {UNAVAILABLE_CODE}")]
     NotRunning,
     #[error("weave did not respond in time; run 'weave doctor' to see why {UNAVAILABLE_CODE}")]
@@ -115,10 +118,10 @@ pub(crate) enum Refusal {
     #[error("Not supported: creating an interface from within CreateEndpoint")]
     NoInterface,
     #[error(transparent)]
-    Start(weave_containers::Refusal),
+    Start(weave_containers::StartRefusal),
     /// A later attempt to start the container may succeed.
     #[error("{0} {UNAVAILABLE_CODE}")]
-    StartLater(weave_containers::Refusal),
+    StartLater(weave_containers::StartRefusal),
     #[error("weave allocates IPv6 addresses of the whole subnet: omit --ip-range for IPv6")]
     Ipv6Range,
     #[error("name the IPv6 subnet with --subnet: weave was launched without --ipalloc-range6")]
@@ -145,7 +148,7 @@ pub(crate) enum Refusal {
     #[error(transparent)]
     Subnet(#[from] CidrError),
     #[error(transparent)]
-    Unusable(#[from] weave_types::usable::Unusable),
+    Unusable(#[from] weave_types::usable::UnusableValue),
     #[error(transparent)]
     Prefix(#[from] PrefixError),
     #[error(transparent)]
@@ -154,16 +157,16 @@ pub(crate) enum Refusal {
     Interface(weave_endpoints::Error),
 }
 
-impl From<weave_containers::Refusal> for Refusal {
-    fn from(refusal: weave_containers::Refusal) -> Self {
+impl From<weave_containers::StartRefusal> for PluginRefusal {
+    fn from(refusal: weave_containers::StartRefusal) -> Self {
         match refusal {
-            weave_containers::Refusal::UnknownLabels => Self::StartLater(refusal),
+            weave_containers::StartRefusal::UnknownLabels => Self::StartLater(refusal),
             _ => Self::Start(refusal),
         }
     }
 }
 
-impl From<weave_endpoints::Error> for Refusal {
+impl From<weave_endpoints::Error> for PluginRefusal {
     fn from(error: weave_endpoints::Error) -> Self {
         use weave_endpoints::Error::{Claim, Control, NoAddress};
         match error {
@@ -186,7 +189,7 @@ mod tests {
     #[test]
     fn a_container_is_started_again_if_its_address_has_waited_for_another_host() {
         for needs_peer in [true, false] {
-            let refusal = Refusal::from(weave_endpoints::Error::NoAddress {
+            let refusal = PluginRefusal::from(weave_endpoints::Error::NoAddress {
                 waited: std::time::Duration::ZERO,
                 reason: String::new(),
                 needs_peer,

@@ -1,7 +1,8 @@
 //! Docker networks as named networks (control.md 4.9).
 //!
-//! Docker doesn't tell a plugin the name of a network, so that comes from Docker's API. This host holds a named network as long as a
-//! Docker network has its name: a bridge with weave's IPAM driver, or a network of Weave Net's drivers whose subnet is in the pool.
+//! Docker doesn't tell a plugin the name of a network, so that comes from Docker's API. This host
+//! holds a named network as long as a Docker network has its name: a bridge with weave's IPAM
+//! driver, or a network of Weave Net's drivers whose subnet is in the pool.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,15 +11,17 @@ use std::time::{Duration, Instant};
 use weave_api_types::Notice;
 use weave_linux::problems;
 use weave_types::address::Cidr;
-use weave_types::network::{self, Entry, GatewayChoice, Holder, Network, NetworkSpec, Networks};
+use weave_types::network::{
+    self, GatewayChoice, Network, NetworkEntry, NetworkHolder, NetworkSpec, Networks,
+};
 use weave_types::usable;
 
-use super::backend::Backend;
+use super::backend::PluginBackend;
 use super::driver::Plugin;
-use super::ipam::Pool;
-use super::options::{Kind, Known};
-use super::server::Request;
-use super::{Refusal, listing, routes};
+use super::ipam::AddressPool;
+use super::options::{DockerNetworkKind, DockerNetworkRecord};
+use super::server::PluginRequest;
+use super::{PluginRefusal, listing, routes};
 use crate::{DockerError, availability};
 
 /// Time within which Docker finishes the creation of a network.
@@ -27,27 +30,28 @@ const CREATION: Duration = Duration::from_secs(30);
 const MAX_OFFERS: usize = 128;
 /// Interval at which the networks are compared with Docker's list.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// The same while a network is refused, so that `doctor` soon stops reporting a refusal that an admin has lifted.
+/// The same while a network is refused, so that `doctor` soon stops reporting a refusal that an
+/// admin has lifted.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay of that comparison after `CreateNetwork`. Docker lists a network only after the call.
 const SOON: Duration = Duration::from_millis(300);
 
 /// Pool that Docker has got for a network which it has yet to create.
-struct Offer {
-    pool: Pool,
+struct PoolOffer {
+    pool: AddressPool,
     made: Instant,
 }
 
 /// Changes of named networks that are in progress.
 #[derive(Default)]
-pub(crate) struct Changes {
-    offers: Mutex<Vec<Offer>>,
+pub(crate) struct PendingNetworkChanges {
+    offers: Mutex<Vec<PoolOffer>>,
     /// Keeps a release from coming between a hold and its record.
     holding: tokio::sync::Mutex<()>,
 }
 
-impl Changes {
-    fn offers(&self) -> MutexGuard<'_, Vec<Offer>> {
+impl PendingNetworkChanges {
+    fn offers(&self) -> MutexGuard<'_, Vec<PoolOffer>> {
         let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
         offers.retain(|offer| offer.made.elapsed() < CREATION);
         offers
@@ -64,25 +68,33 @@ fn overlapping(table: &Networks, subnet: Cidr) -> Option<&Network> {
 }
 
 /// Checks that none of the subnets has an address of a named network.
-fn check_disjoint(table: &Networks, subnets: &[Cidr]) -> Result<(), Refusal> {
+fn check_disjoint(table: &Networks, subnets: &[Cidr]) -> Result<(), PluginRefusal> {
     let found = subnets
         .iter()
         .find_map(|subnet| overlapping(table, *subnet));
-    found.map_or(Ok(()), |network| Err(Refusal::Overlap(network.clone())))
+    found.map_or(Ok(()), |network| {
+        Err(PluginRefusal::Overlap(network.clone()))
+    })
 }
 
-impl<B: Backend> Plugin<B> {
+impl<B: PluginBackend> Plugin<B> {
     /// Handles `RequestPool` for a network in the style of Weave Net.
-    pub(super) fn request_pool(&self, request: &Request) -> Result<Pool, Refusal> {
-        let default = self.backend.default_subnet().ok_or(Refusal::NoAllocation)?;
-        let pool = Pool::from_request(request, default, self.backend.ipv6_range())?;
-        let Pool::V4(subnet, _) = pool else {
+    pub(super) fn request_pool(
+        &self,
+        request: &PluginRequest,
+    ) -> Result<AddressPool, PluginRefusal> {
+        let default = self
+            .backend
+            .default_subnet()
+            .ok_or(PluginRefusal::NoAllocation)?;
+        let pool = AddressPool::from_request(request, default, self.backend.ipv6_range())?;
+        let AddressPool::V4(subnet, _) = pool else {
             return Ok(pool);
         };
 
         if request.pool.is_empty() {
             if B::STANDBY {
-                return Err(Refusal::NotRunning);
+                return Err(PluginRefusal::NotRunning);
             }
 
             // Docker would reject the default subnet, and ask again without end.
@@ -90,25 +102,25 @@ impl<B: Backend> Plugin<B> {
                 .iter()
                 .any(|route| route.overlaps(default))
             {
-                return Err(Refusal::Routed);
+                return Err(PluginRefusal::Routed);
             }
         }
 
         if self.backend.networks().admits(subnet) {
             let mut offers = self.changes.offers();
             if offers.len() >= MAX_OFFERS {
-                return Err(Refusal::Routed);
+                return Err(PluginRefusal::Routed);
             }
 
             let made = Instant::now();
-            offers.push(Offer { pool, made });
+            offers.push(PoolOffer { pool, made });
         }
 
         Ok(pool)
     }
 
     /// Returns whether Docker is creating the first network with this pool.
-    pub(super) fn is_creating(&self, pool: Pool) -> bool {
+    pub(super) fn is_creating(&self, pool: AddressPool) -> bool {
         let is_offered = self.changes.offers().iter().any(|offer| offer.pool == pool);
         is_offered && self.networks.with_pool(pool).is_empty()
     }
@@ -125,8 +137,15 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Checks a new Docker network, and saves it.
-    pub(super) fn add_network(&self, id: &str, mut known: Known) -> Result<(), Refusal> {
-        if matches!(known.kind, Kind::Unchecked | Kind::Foreign) {
+    pub(super) fn add_network(
+        &self,
+        id: &str,
+        mut known: DockerNetworkRecord,
+    ) -> Result<(), PluginRefusal> {
+        if matches!(
+            known.kind,
+            DockerNetworkKind::Unchecked | DockerNetworkKind::Foreign
+        ) {
             check_disjoint(&self.backend.networks(), &known.subnets)?;
         }
 
@@ -151,7 +170,7 @@ impl<B: Backend> Plugin<B> {
     /// Handles `DeleteNetwork`.
     pub(super) async fn delete_network(&self, id: &str) {
         problems::set_notice(id, None);
-        if let Some(Known {
+        if let Some(DockerNetworkRecord {
             name: Some(name),
             held: Some(_),
             ..
@@ -173,9 +192,9 @@ impl<B: Backend> Plugin<B> {
         }
     }
 
-    /// Returns the subnet of the named network that a Docker network stands for, and makes sure that this host holds it.
-    /// Returns `None` for a part of the default network.
-    pub(super) async fn settle(&self, id: &str) -> Result<Option<Cidr>, Refusal> {
+    /// Returns the subnet of the named network that a Docker network stands for, and makes sure
+    /// that this host holds it. Returns `None` for a part of the default network.
+    pub(super) async fn settle(&self, id: &str) -> Result<Option<Cidr>, PluginRefusal> {
         if self
             .networks
             .get(id)
@@ -188,27 +207,32 @@ impl<B: Backend> Plugin<B> {
             return Ok(None);
         };
         match known.kind {
-            Kind::Default | Kind::Foreign => Ok(None),
-            Kind::Unchecked => Err(Refusal::Undescribed),
-            Kind::Duplicating => Err(Refusal::DockerAllocator(known.name.unwrap_or_default())),
-            Kind::Named => self.hold(id, &known, GatewayChoice::NoneIfNew).await,
-            Kind::Bridge => self.hold(id, &known, self.check_bridge(&known)?).await,
+            DockerNetworkKind::Default | DockerNetworkKind::Foreign => Ok(None),
+            DockerNetworkKind::Unchecked => Err(PluginRefusal::Undescribed),
+            DockerNetworkKind::Duplicating => Err(PluginRefusal::DockerAllocator(
+                known.name.unwrap_or_default(),
+            )),
+            DockerNetworkKind::Named => self.hold(id, &known, GatewayChoice::NoneIfNew).await,
+            DockerNetworkKind::Bridge => self.hold(id, &known, self.check_bridge(&known)?).await,
         }
     }
 
     /// Checks that a bridge doesn't have the subnet of another network, and returns its gateway.
-    fn check_bridge(&self, known: &Known) -> Result<GatewayChoice, Refusal> {
+    fn check_bridge(&self, known: &DockerNetworkRecord) -> Result<GatewayChoice, PluginRefusal> {
         let &[subnet] = known.subnets.as_slice() else {
-            return Err(Refusal::SeveralSubnets);
+            return Err(PluginRefusal::SeveralSubnets);
         };
 
         let table = self.backend.networks();
-        let is_own_subnet = table.all().iter().any(|entry: &Entry| {
+        let is_own_subnet = table.all().iter().any(|entry: &NetworkEntry| {
             entry.network.subnet == subnet
                 && known.name.as_deref() == Some(entry.network.name.as_str())
         });
         if !is_own_subnet && let Some(other) = overlapping(&table, subnet) {
-            return Err(Refusal::SubnetOf(other.subnet, other.name.to_string()));
+            return Err(PluginRefusal::SubnetOf(
+                other.subnet,
+                other.name.to_string(),
+            ));
         }
 
         // Older engines list only a gateway that the user has given.
@@ -221,11 +245,11 @@ impl<B: Backend> Plugin<B> {
     async fn hold(
         &self,
         id: &str,
-        known: &Known,
+        known: &DockerNetworkRecord,
         gateway: GatewayChoice,
-    ) -> Result<Option<Cidr>, Refusal> {
+    ) -> Result<Option<Cidr>, PluginRefusal> {
         let subnet = known.subnets.first().copied();
-        let name = known.name.clone().ok_or(Refusal::Undescribed)?;
+        let name = known.name.clone().ok_or(PluginRefusal::Undescribed)?;
         let spec = NetworkSpec {
             name: name.parse()?,
             subnet,
@@ -234,7 +258,7 @@ impl<B: Backend> Plugin<B> {
         };
 
         let table = self.backend.networks();
-        let holder = Holder::Docker(name.clone());
+        let holder = NetworkHolder::Docker(name.clone());
         let is_held = table
             .all()
             .iter()
@@ -243,9 +267,10 @@ impl<B: Backend> Plugin<B> {
             return Ok(known.held);
         }
 
-        // As with Weave Net, a Docker network may share its subnet with containers that have `WEAVE_CIDR`.
+        // As with Weave Net, a Docker network may share its subnet with containers that have
+        // `WEAVE_CIDR`.
         if let Some(subnet) = subnet
-            && known.kind == Kind::Named
+            && known.kind == DockerNetworkKind::Named
             && known.held.is_none()
             && table.named(&name).is_none()
             && overlapping(&table, subnet).is_none()
@@ -256,7 +281,7 @@ impl<B: Backend> Plugin<B> {
 
         let _holding = self.changes.holding.lock().await;
         if self.networks.get(id).is_none() {
-            return Err(Refusal::Undescribed);
+            return Err(PluginRefusal::Undescribed);
         }
 
         let subnet = self.backend.hold(spec).await?.subnet;
@@ -268,8 +293,13 @@ impl<B: Backend> Plugin<B> {
         Ok(Some(subnet))
     }
 
-    /// Checks that these addresses put an endpoint on the network that its Docker network stands for, and on no other.
-    pub(super) async fn check_endpoint(&self, id: &str, addresses: &[Cidr]) -> Result<(), Refusal> {
+    /// Checks that these addresses put an endpoint on the network that its Docker network stands
+    /// for, and on no other.
+    pub(super) async fn check_endpoint(
+        &self,
+        id: &str,
+        addresses: &[Cidr],
+    ) -> Result<(), PluginRefusal> {
         let may_be_named = addresses
             .iter()
             .any(|own| self.backend.networks().admits(*own));
@@ -282,9 +312,9 @@ impl<B: Backend> Plugin<B> {
         for address in addresses {
             match table.at(address.ip()) {
                 Some(entry) if Some(entry.network.subnet) != expected => {
-                    return Err(Refusal::Overlap(entry.network.clone()));
+                    return Err(PluginRefusal::Overlap(entry.network.clone()));
                 }
-                None if expected.is_some() => return Err(Refusal::Outside(address.ip())),
+                None if expected.is_some() => return Err(PluginRefusal::Outside(address.ip())),
                 _ => {}
             }
         }
@@ -298,13 +328,13 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Reads Docker's list of networks during a call from Docker, which is silent while it starts.
-    pub(super) async fn look_up(&self) -> Result<(), Refusal> {
+    pub(super) async fn look_up(&self) -> Result<(), PluginRefusal> {
         if !self.can_look_up() {
             return Err(DockerError::Refused("Docker cannot be asked".to_owned()).into());
         }
 
         match availability::during_call(self.learn()).await {
-            Err(DockerError::Unreachable(_)) => Err(Refusal::Undescribed),
+            Err(DockerError::Unreachable(_)) => Err(PluginRefusal::Undescribed),
             learnt => Ok(learnt.map(drop)?),
         }
     }
@@ -316,7 +346,9 @@ impl<B: Backend> Plugin<B> {
         let pool = table.pool();
         let listed = listing::list(&self.docker).await?;
 
-        let open_gateway = listed.iter().find_map(listing::Listed::open_gateway);
+        let open_gateway = listed
+            .iter()
+            .find_map(listing::ListedDockerNetwork::open_gateway);
         problems::set_notice(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
         let bridges =
             listing::local_bridges(&listed, &self.drivers, |name| table.named(name).is_some());
@@ -340,11 +372,12 @@ impl<B: Backend> Plugin<B> {
             }
 
             // Once Docker has restarted, a given subnet looks like one that it has chosen.
-            if described.kind == Kind::Duplicating {
-                described.kind = Kind::Foreign;
+            if described.kind == DockerNetworkKind::Duplicating {
+                described.kind = DockerNetworkKind::Foreign;
             }
 
-            // If a network was removed in the meantime, it may be this one, which must not be added again.
+            // If a network was removed in the meantime, it may be this one, which must not be added
+            // again.
             if self.networks.removals() == removals {
                 self.networks.add(&network.id, described);
             }
@@ -401,14 +434,15 @@ impl<B: Backend> Plugin<B> {
         }
     }
 
-    /// Holds the networks whose names are known, and tells `doctor` which ones are at fault. Returns whether any is refused.
+    /// Holds the networks whose names are known, and tells `doctor` which ones are at fault.
+    /// Returns whether any is refused.
     async fn settle_all(&self) -> bool {
         let mut has_refusal = false;
 
         for (id, known) in self.networks.all() {
             let Some(name) = &known.name else { continue };
             let checked = match known.kind {
-                Kind::Foreign => {
+                DockerNetworkKind::Foreign => {
                     check_disjoint(&self.backend.networks(), &known.subnets).map(|()| None)
                 }
                 _ => self.settle(&id).await,
@@ -436,15 +470,16 @@ impl<B: Backend> Plugin<B> {
         let table = self.backend.networks();
         for entry in table.all() {
             for holder in &entry.local {
-                if let Holder::Docker(name) = holder {
+                if let NetworkHolder::Docker(name) = holder {
                     self.release_unused(name).await;
                 }
             }
         }
     }
 
-    /// Returns a warning if a Docker network other than `weave` has addresses of the default subnet.
-    fn not_isolated(&self, known: &Known) -> Option<Notice> {
+    /// Returns a warning if a Docker network other than `weave` has addresses of the default
+    /// subnet.
+    fn not_isolated(&self, known: &DockerNetworkRecord) -> Option<Notice> {
         let default = self.backend.default_subnet()?;
         let text = match known.name.as_deref() {
             Some(network::DEFAULT) => return None,
@@ -464,7 +499,7 @@ impl<B: Backend> Plugin<B> {
 }
 
 /// Returns whether Docker may still be creating a network, so that its list lacks it.
-fn is_new(known: &Known, now: Instant) -> bool {
+fn is_new(known: &DockerNetworkRecord, now: Instant) -> bool {
     known
         .created
         .is_some_and(|created| now.saturating_duration_since(created) < CREATION)

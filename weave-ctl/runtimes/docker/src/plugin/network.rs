@@ -1,8 +1,9 @@
 //! Docker network `weave`, which the daemon creates and keeps (control.md 4.9, cli.md 4.15).
 //!
-//! A container refers to its network by the ID, but Docker removes a network as soon as none of its containers runs. They
-//! then cannot start, even with a new network of the same name. So `weave stop` leaves a network that any container refers
-//! to, and the daemon connects stopped containers to the network that has replaced theirs.
+//! A container refers to its network by the ID, but Docker removes a network as soon as none of its
+//! containers runs. They then cannot start, even with a new network of the same name. So `weave
+//! stop` leaves a network that any container refers to, and the daemon connects stopped containers
+//! to the network that has replaced theirs.
 
 pub mod named;
 
@@ -38,7 +39,7 @@ const CHOSEN: [&str; 6] = [
 /// Docker network, as the engine describes it.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Network {
+struct InspectedNetwork {
     id: String,
     name: String,
     driver: String,
@@ -52,26 +53,27 @@ struct Network {
 
 /// Running container on a network.
 #[derive(Debug)]
-pub struct Attached {
+pub struct ConnectedContainer {
     /// Full ID.
     pub id: String,
     /// Name, without a leading slash.
     pub name: String,
 }
 
-impl Network {
-    fn running(&self) -> Vec<Attached> {
+impl InspectedNetwork {
+    fn running(&self) -> Vec<ConnectedContainer> {
         self.containers
             .iter()
             .flatten()
-            .map(|(id, endpoint)| Attached {
+            .map(|(id, endpoint)| ConnectedContainer {
                 id: id.clone(),
                 name: endpoint["Name"].as_str().unwrap_or(id).to_owned(),
             })
             .collect()
     }
 
-    /// Returns whether a container's `endpoint`, which is listed under `key`, refers to this network by a prefix of its ID.
+    /// Returns whether a container's `endpoint`, which is listed under `key`, refers to this
+    /// network by a prefix of its ID.
     fn has_id(&self, key: &str, endpoint: &Value) -> bool {
         self.id.starts_with(key) && network_id(endpoint).is_none_or(|id| id == self.id)
     }
@@ -80,15 +82,16 @@ impl Network {
 /// Container, as the engine lists or describes it.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Container {
+struct NetworkUser {
     id: String,
     /// Names with a leading slash; only in a list.
     names: Vec<String>,
     network_settings: Value,
 }
 
-impl Container {
-    /// Returns the name of a listed container. Its other names are those of links, which have a further slash.
+impl NetworkUser {
+    /// Returns the name of a listed container. Its other names are those of links, which have a
+    /// further slash.
     fn name(&self) -> &str {
         self.names
             .iter()
@@ -97,9 +100,9 @@ impl Container {
             .unwrap_or(&self.id)
     }
 
-    /// Returns the settings for `network`, or for an earlier one with its name. Until its first start, a container has them
-    /// under the name or the part of the ID that its user has given.
-    fn endpoint(&self, network: &Network) -> Option<&Value> {
+    /// Returns the settings for `network`, or for an earlier one with its name. Until its first
+    /// start, a container has them under the name or the part of the ID that its user has given.
+    fn endpoint(&self, network: &InspectedNetwork) -> Option<&Value> {
         let all = self.network_settings["Networks"].as_object()?;
 
         all.iter()
@@ -108,7 +111,7 @@ impl Container {
     }
 
     /// Returns the address that was given with `--ip`.
-    fn fixed_address(&self, network: &Network) -> Option<IpAddr> {
+    fn fixed_address(&self, network: &InspectedNetwork) -> Option<IpAddr> {
         self.endpoint(network)?["IPAMConfig"]["IPv4Address"]
             .as_str()?
             .parse()
@@ -136,14 +139,14 @@ pub async fn exists(host: &str) -> Result<bool, DockerError> {
     Ok(find(host).await?.is_some())
 }
 
-async fn find(host: &str) -> Result<Option<Network>, DockerError> {
+async fn find(host: &str) -> Result<Option<InspectedNetwork>, DockerError> {
     match client::get(host, &format!("/networks/{NAME}")).await {
         Err(DockerError::NotFound(_)) => Ok(None),
         found => found.map(Some),
     }
 }
 
-async fn delete(host: &str, network: &Network) -> Result<(), DockerError> {
+async fn delete(host: &str, network: &InspectedNetwork) -> Result<(), DockerError> {
     client::send(
         host,
         Method::DELETE,
@@ -154,14 +157,14 @@ async fn delete(host: &str, network: &Network) -> Result<(), DockerError> {
 }
 
 /// Returns the containers that refer to the network, running or not.
-async fn users(host: &str, network: &Network) -> Result<Vec<Container>, DockerError> {
-    let mut all: Vec<Container> = client::get(host, "/containers/json?all=true").await?;
+async fn users(host: &str, network: &InspectedNetwork) -> Result<Vec<NetworkUser>, DockerError> {
+    let mut all: Vec<NetworkUser> = client::get(host, "/containers/json?all=true").await?;
     all.retain(|container| container.endpoint(network).is_some());
     Ok(all)
 }
 
-/// Right to create or remove the network. `weave stop` holds it until the daemon has ended, which would otherwise create the
-/// network again.
+/// Right to create or remove the network. `weave stop` holds it until the daemon has ended, which
+/// would otherwise create the network again.
 #[derive(Debug)]
 pub struct NetworkLock(File);
 
@@ -195,7 +198,7 @@ impl Drop for NetworkLock {
 
 /// Reason why the network is not as the options say.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Problem {
+pub(crate) enum WeaveNetworkProblem {
     #[error("Docker's network \"{NAME}\" has the driver {0}, which is not this daemon's")]
     Driver(String),
     #[error(
@@ -207,7 +210,7 @@ pub(crate) enum Problem {
 }
 
 /// Keeps the network as the daemon's options say.
-pub(crate) struct Keeper {
+pub(crate) struct WeaveNetworkKeeper {
     /// Address of the engine.
     host: String,
     /// Network driver and IPAM driver.
@@ -218,7 +221,7 @@ pub(crate) struct Keeper {
     known: Option<String>,
 }
 
-impl Keeper {
+impl WeaveNetworkKeeper {
     pub(crate) fn new(host: String, driver: String, subnet: Cidr, run_dir: PathBuf) -> Self {
         Self {
             host,
@@ -230,7 +233,7 @@ impl Keeper {
     }
 
     /// Creates the network if it is missing, and connects the containers of an earlier one to it.
-    pub(crate) async fn reconcile(&mut self) -> Result<(), Problem> {
+    pub(crate) async fn reconcile(&mut self) -> Result<(), WeaveNetworkProblem> {
         // A full run directory must not leave Docker without the network.
         let lock = NetworkLock::try_acquire(&self.run_dir);
         if matches!(lock, Ok(None)) {
@@ -239,7 +242,7 @@ impl Keeper {
 
         let network = match find(&self.host).await? {
             Some(found) if found.driver != self.driver => {
-                return Err(Problem::Driver(found.driver));
+                return Err(WeaveNetworkProblem::Driver(found.driver));
             }
             Some(found) if self.should_replace(&found).await? => {
                 delete(&self.host, &found).await?;
@@ -255,12 +258,12 @@ impl Keeper {
         }
 
         self.former_subnet(&network)
-            .map_or(Ok(()), |subnet| Err(Problem::Subnet(subnet)))
+            .map_or(Ok(()), |subnet| Err(WeaveNetworkProblem::Subnet(subnet)))
     }
 
-    /// Returns the subnet of a network that weave or Weave Net has created for another default subnet. A network with other
-    /// settings is the user's, and is never replaced.
-    fn former_subnet(&self, network: &Network) -> Option<String> {
+    /// Returns the subnet of a network that weave or Weave Net has created for another default
+    /// subnet. A network with other settings is the user's, and is never replaced.
+    fn former_subnet(&self, network: &InspectedNetwork) -> Option<String> {
         let [config] = network.ipam["Config"].as_array()?.as_slice() else {
             return None;
         };
@@ -274,8 +277,9 @@ impl Keeper {
         (is_standard && subnet != self.subnet.to_string()).then(|| subnet.to_owned())
     }
 
-    /// Only a starting daemon replaces the network: at other times a container may be just restarting.
-    async fn should_replace(&self, network: &Network) -> Result<bool, DockerError> {
+    /// Only a starting daemon replaces the network: at other times a container may be just
+    /// restarting.
+    async fn should_replace(&self, network: &InspectedNetwork) -> Result<bool, DockerError> {
         if self.known.is_some()
             || self.former_subnet(network).is_none()
             || !network.running().is_empty()
@@ -290,7 +294,7 @@ impl Keeper {
             .all(|address| IpNetwork::from(self.subnet).contains(address)))
     }
 
-    async fn create(&self) -> Result<Network, DockerError> {
+    async fn create(&self) -> Result<InspectedNetwork, DockerError> {
         let subnet = self.subnet.to_string();
         let network = json!({
             "Name": NAME,
@@ -306,7 +310,7 @@ impl Keeper {
         client::get(&self.host, &format!("/networks/{NAME}")).await
     }
 
-    async fn reconnect_all(&self, network: &Network) -> Result<(), DockerError> {
+    async fn reconnect_all(&self, network: &InspectedNetwork) -> Result<(), DockerError> {
         for user in users(&self.host, network).await? {
             if user
                 .endpoint(network)
@@ -335,10 +339,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// Replaces the settings of a stopped container in one request, so that an interruption loses none.
-    async fn reconnect(&self, id: &str, network: &Network) -> Result<(), DockerError> {
+    /// Replaces the settings of a stopped container in one request, so that an interruption loses
+    /// none.
+    async fn reconnect(&self, id: &str, network: &InspectedNetwork) -> Result<(), DockerError> {
         // The list of containers has no aliases.
-        let container: Container =
+        let container: NetworkUser =
             client::get(&self.host, &format!("/containers/{id}/json")).await?;
         let Some(endpoint) = container.endpoint(network) else {
             return Ok(());
@@ -365,8 +370,8 @@ pub enum KeepFor {
     RunningContainers,
 }
 
-/// Removes the network `weave` if it belongs to `driver`. Returns the running containers that prevent the
-/// removal. Does nothing if the engine does not answer.
+/// Removes the network `weave` if it belongs to `driver`. Returns the running containers that
+/// prevent the removal. Does nothing if the engine does not answer.
 ///
 /// # Errors
 /// The engine's message.
@@ -374,7 +379,7 @@ pub async fn remove(
     host: &str,
     driver: &str,
     keep_for: KeepFor,
-) -> Result<Vec<Attached>, DockerError> {
+) -> Result<Vec<ConnectedContainer>, DockerError> {
     let network = match find(host).await {
         Ok(Some(found)) if found.driver == driver => found,
         Ok(_) | Err(DockerError::Unreachable(_)) => return Ok(Vec::new()),
@@ -393,24 +398,28 @@ pub async fn remove(
 
 /// Network that [`remove_by_force`] has removed.
 #[derive(Debug)]
-pub struct Removed {
+pub struct RemovedDockerNetwork {
     pub name: String,
     /// Names of the containers that were running on it.
     pub disconnected: Vec<String>,
 }
 
-/// Disconnects the running containers of a network, and removes it. Returns `None` if there is no such network.
+/// Disconnects the running containers of a network, and removes it. Returns `None` if there is no
+/// such network.
 ///
 /// # Errors
 /// The engine's message.
-pub async fn remove_by_force(host: &str, id: &str) -> Result<Option<Removed>, DockerError> {
-    let network: Network = match client::get(host, &format!("/networks/{id}")).await {
+pub async fn remove_by_force(
+    host: &str,
+    id: &str,
+) -> Result<Option<RemovedDockerNetwork>, DockerError> {
+    let network: InspectedNetwork = match client::get(host, &format!("/networks/{id}")).await {
         Err(DockerError::NotFound(_)) => return Ok(None),
         found => found?,
     };
 
     let mut disconnected = Vec::new();
-    for Attached { name, .. } in network.running() {
+    for ConnectedContainer { name, .. } in network.running() {
         let request = json!({"Container": name, "Force": true});
         client::send(
             host,
@@ -423,7 +432,7 @@ pub async fn remove_by_force(host: &str, id: &str) -> Result<Option<Removed>, Do
     }
 
     delete(host, &network).await?;
-    Ok(Some(Removed {
+    Ok(Some(RemovedDockerNetwork {
         name: network.name,
         disconnected,
     }))

@@ -1,5 +1,6 @@
-//! Options of the Docker networks, saved in a file. While Docker itself is starting, it starts containers before it
-//! answers API requests, so the daemon cannot always ask Docker for the options.
+//! Options of the Docker networks, saved in a file. While Docker itself is starting, it starts
+//! containers before it answers API requests, so the daemon cannot always ask Docker for the
+//! options.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -13,8 +14,8 @@ use tokio::sync::{Notify, watch};
 use weave_types::address::{Address, Cidr};
 use weave_types::network;
 
-use super::ipam::Pool;
-use super::server::Request;
+use super::ipam::AddressPool;
+use super::server::PluginRequest;
 
 /// File name in the data directory.
 pub const FILE_NAME: &str = "weave-networks.json";
@@ -22,20 +23,23 @@ pub const FILE_NAME: &str = "weave-networks.json";
 pub(crate) const MULTICAST: &str = "works.weave.multicast";
 /// Option of Docker's bridges with their MTU.
 pub const MTU: &str = "com.docker.network.driver.mtu";
-/// Option of Docker's bridges with the devices that may send to their containers. Frames between containers cross the weave bridge.
+/// Option of Docker's bridges with the devices that may send to their containers. Frames between
+/// containers cross the weave bridge.
 pub const TRUSTED_INTERFACES: &str = "com.docker.network.bridge.trusted_host_interfaces";
-/// Option with comma-separated addresses that are given only to containers that request them. Users of a bridge count on it to
-/// allocate from the start of the subnet, whereas weave's hosts allocate from all over it.
+/// Option with comma-separated addresses that are given only to containers that request them. Users
+/// of a bridge count on it to allocate from the start of the subnet, whereas weave's hosts allocate
+/// from all over it.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
 
 /// Source of a Docker network's addresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Kind {
+pub(super) enum DockerNetworkKind {
     /// weave allocates them, in the default network.
     Default,
-    /// weave allocates them, in a named network, for its own network driver. Such networks come from Weave Net.
+    /// weave allocates them, in a named network, for its own network driver. Such networks come
+    /// from Weave Net.
     Named,
     /// weave allocates them, in a named network, for a bridge of Docker.
     Bridge,
@@ -50,8 +54,8 @@ pub(super) enum Kind {
 
 /// Docker network with a driver of weave.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Known {
-    pub(super) kind: Kind,
+pub(crate) struct DockerNetworkRecord {
+    pub(super) kind: DockerNetworkKind,
     /// Docker's name, once that is known.
     pub(crate) name: Option<String>,
     pub(crate) internal: bool,
@@ -72,7 +76,7 @@ pub(crate) struct Known {
     pub(super) created: Option<Instant>,
 }
 
-impl Known {
+impl DockerNetworkRecord {
     /// Returns a network with the driver options that a function returns by their names.
     pub(super) fn with_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
         let listed = option(STATIC_ADDRESSES).unwrap_or_default().split(',');
@@ -83,7 +87,7 @@ impl Known {
     }
 
     /// As [`Self::with_options`], for a `CreateNetwork` request.
-    pub(super) fn of_request(request: &Request) -> Self {
+    pub(super) fn of_request(request: &PluginRequest) -> Self {
         Self::with_options(|name| request.option(GENERIC)?.get(name)?.as_str())
     }
 
@@ -101,40 +105,44 @@ impl Known {
     }
 
     /// Returns the kind of a network with weave's IPAM driver.
-    pub(super) fn kind_in(&self, table: &network::Networks) -> Kind {
+    pub(super) fn kind_in(&self, table: &network::Networks) -> DockerNetworkKind {
         if self.subnets.iter().any(|subnet| table.admits(*subnet)) {
-            Kind::Named
+            DockerNetworkKind::Named
         } else {
-            Kind::Default
+            DockerNetworkKind::Default
         }
     }
 
     /// Returns whether the network is meant to be a named network.
     pub(super) fn is_named(&self) -> bool {
-        matches!(self.kind, Kind::Named | Kind::Bridge)
+        matches!(
+            self.kind,
+            DockerNetworkKind::Named | DockerNetworkKind::Bridge
+        )
     }
 
     /// Returns whether Docker makes the interfaces, and weave adopts them.
     pub(crate) fn is_bridge(&self) -> bool {
-        self.kind == Kind::Bridge
+        self.kind == DockerNetworkKind::Bridge
     }
 
     /// Returns whether no container can start on the network until Docker has described it.
     pub(super) fn needs_lookup(&self) -> bool {
-        self.name.is_none() && (self.is_named() || self.kind == Kind::Unchecked)
+        self.name.is_none() && (self.is_named() || self.kind == DockerNetworkKind::Unchecked)
     }
 
     /// Adds what only Docker's API tells.
     pub(super) fn complete(&mut self, described: Self) {
         self.name = described.name;
-        if self.kind == Kind::Unchecked {
+        if self.kind == DockerNetworkKind::Unchecked {
             self.kind = described.kind;
         }
     }
 
     /// Returns whether the network is meant to be a named network, and has this pool.
-    pub(super) fn has_pool(&self, pool: Pool) -> bool {
-        self.is_named() && matches!(pool, Pool::V4(subnet, _) if self.subnets.contains(&subnet))
+    pub(super) fn has_pool(&self, pool: AddressPool) -> bool {
+        self.is_named()
+            && matches!(pool, AddressPool::V4(subnet, _) if self.subnets.contains(&subnet))
     }
 }
 
@@ -146,9 +154,10 @@ pub(super) fn address(text: &str) -> Option<Address> {
 
 /// Docker networks by ID.
 #[derive(Debug, Default)]
-pub struct Networks {
-    networks: watch::Sender<BTreeMap<String, Known>>,
-    /// Ranges smaller than a /24 from which Docker has asked for addresses, by the IDs of their pools.
+pub struct DockerNetworkStore {
+    networks: watch::Sender<BTreeMap<String, DockerNetworkRecord>>,
+    /// Ranges smaller than a /24 from which Docker has asked for addresses, by the IDs of their
+    /// pools.
     small_pools: watch::Sender<BTreeMap<String, Cidr>>,
     removals: AtomicUsize,
     file: Option<PathBuf>,
@@ -156,8 +165,9 @@ pub struct Networks {
     pub(crate) list_changed: Notify,
 }
 
-impl Networks {
-    /// Reads the file, which is written after each change. An unreadable file counts as empty: Docker is asked then.
+impl DockerNetworkStore {
+    /// Reads the file, which is written after each change. An unreadable file counts as empty:
+    /// Docker is asked then.
     #[must_use]
     pub fn load(file: PathBuf) -> Self {
         Self {
@@ -169,13 +179,13 @@ impl Networks {
         }
     }
 
-    pub(crate) fn get(&self, id: &str) -> Option<Known> {
+    pub(crate) fn get(&self, id: &str) -> Option<DockerNetworkRecord> {
         self.networks.borrow().get(id).cloned()
     }
 
     /// Notes a pool from which Docker asks for an address. No other request names the `ip_range`.
-    pub(super) fn note_pool(&self, pool: Pool) {
-        if let Pool::V4(_, range) = pool
+    pub(super) fn note_pool(&self, pool: AddressPool) {
+        if let AddressPool::V4(_, range) = pool
             && range.prefix_len > 24
         {
             self.small_pools.send_modify(|pools| {
@@ -202,11 +212,12 @@ impl Networks {
         self.networks.borrow().contains_key(id)
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<String, Known> {
+    pub(crate) fn all(&self) -> BTreeMap<String, DockerNetworkRecord> {
         self.networks.borrow().clone()
     }
 
-    /// Returns the name, if known, and the short ID of each network. Docker may have another name for it.
+    /// Returns the name, if known, and the short ID of each network. Docker may have another name
+    /// for it.
     pub(crate) fn descriptions(&self) -> Vec<String> {
         self.all()
             .into_iter()
@@ -217,8 +228,8 @@ impl Networks {
             .collect()
     }
 
-    /// Returns the networks for which [`Known::has_pool`] holds.
-    pub(super) fn with_pool(&self, pool: Pool) -> BTreeMap<String, Known> {
+    /// Returns the networks for which [`DockerNetworkRecord::has_pool`] holds.
+    pub(super) fn with_pool(&self, pool: AddressPool) -> BTreeMap<String, DockerNetworkRecord> {
         self.networks
             .borrow()
             .iter()
@@ -247,14 +258,14 @@ impl Networks {
     }
 
     /// Adds a network, unless it is known.
-    pub(super) fn add(&self, id: &str, known: Known) {
+    pub(super) fn add(&self, id: &str, known: DockerNetworkRecord) {
         self.update(|networks| {
             networks.entry(id.to_owned()).or_insert(known);
         });
     }
 
     /// Changes a network, if it is known.
-    pub(super) fn change(&self, id: &str, change: impl FnOnce(&mut Known)) {
+    pub(super) fn change(&self, id: &str, change: impl FnOnce(&mut DockerNetworkRecord)) {
         self.update(|networks| {
             if let Some(known) = networks.get_mut(id) {
                 change(known);
@@ -263,14 +274,14 @@ impl Networks {
     }
 
     /// Removes a network, and returns it.
-    pub(super) fn remove(&self, id: &str) -> Option<Known> {
+    pub(super) fn remove(&self, id: &str) -> Option<DockerNetworkRecord> {
         self.removals.fetch_add(1, Ordering::SeqCst);
         let mut removed = None;
         self.update(|networks| removed = networks.remove(id));
         removed
     }
 
-    fn update(&self, act: impl FnOnce(&mut BTreeMap<String, Known>)) {
+    fn update(&self, act: impl FnOnce(&mut BTreeMap<String, DockerNetworkRecord>)) {
         // The file is written under the lock, so that the last change is the last to be saved.
         self.networks.send_modify(|networks| {
             let before = networks.clone();
@@ -377,19 +388,19 @@ mod tests {
     fn networks_are_read_from_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(FILE_NAME);
-        let networks = Networks::load(file.clone());
-        let known = Known {
+        let networks = DockerNetworkStore::load(file.clone());
+        let known = DockerNetworkRecord {
             multicast: Some(true),
             held: "10.40.0.0/22".parse().ok(),
-            ..Known::default()
+            ..DockerNetworkRecord::default()
         };
         networks.add("a", known.clone());
-        networks.add("b", Known::default());
+        networks.add("b", DockerNetworkRecord::default());
         networks.remove("b");
         networks.remove("c");
-        let again = Networks::load(file.clone());
+        let again = DockerNetworkStore::load(file.clone());
         assert_eq!((again.get("a"), again.get("b")), (Some(known), None));
         std::fs::write(&file, "nonsense").unwrap();
-        assert_eq!(Networks::load(file).get("a"), None);
+        assert_eq!(DockerNetworkStore::load(file).get("a"), None);
     }
 }

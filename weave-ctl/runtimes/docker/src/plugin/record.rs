@@ -1,4 +1,5 @@
-//! State file of the Docker plugin for `weave stop` and `weave reset`, which read it even after a crash of the daemon.
+//! State file of the Docker plugin for `weave stop` and `weave reset`, which read it even after a
+//! crash of the daemon.
 
 use std::fs;
 use std::io;
@@ -40,8 +41,8 @@ impl PluginRecord {
     }
 }
 
-/// True if a process listens on the Unix socket at this path. Does not connect, because a connection could start a
-/// socket-activated service.
+/// True if a process listens on the Unix socket at this path. Does not connect, because a
+/// connection could start a socket-activated service.
 #[must_use]
 pub fn is_in_use(path: &Path) -> bool {
     let Some(path) = path.to_str() else {

@@ -1,5 +1,5 @@
-//! Routes that decide what Docker accepts: it skips a pool that overlaps a route of the host, and fails to connect a
-//! container that has one of the new routes already.
+//! Routes that decide what Docker accepts: it skips a pool that overlaps a route of the host, and
+//! fails to connect a container that has one of the new routes already.
 
 use weave_linux::Netns;
 use weave_types::address::Cidr;
@@ -17,7 +17,8 @@ pub(super) fn on_link() -> Vec<Cidr> {
     all.iter().map(|route| route.destination).collect()
 }
 
-/// Returns whether a container has the multicast route, as it may from an earlier daemon, or from `weave attach`.
+/// Returns whether a container has the multicast route, as it may from an earlier daemon, or from
+/// `weave attach`.
 pub(super) async fn has_multicast(ns: &Netns) -> bool {
     ns.run(on_link)
         .await

@@ -1,6 +1,8 @@
-//! Docker's remote driver protocol: decodes requests, dispatches calls and encodes responses (control.md 4.9).
+//! Docker's remote driver protocol: decodes requests, dispatches calls and encodes responses
+//! (control.md 4.9).
 //!
-//! `router` serves the socket of one driver. Docker holds locks while it waits for a plugin, so calls have a timeout, and end early if the daemon hangs.
+//! `router` serves the socket of one driver. Docker holds locks while it waits for a plugin, so
+//! calls have a timeout, and end early if the daemon hangs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +17,17 @@ use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::Refusal;
-use super::backend::Backend;
-use super::driver::{Driver, IpamDriver, Plugin};
-use super::ipam::Pool;
+use super::PluginRefusal;
+use super::backend::PluginBackend;
+use super::driver::{IpamDriver, NetworkDriver, Plugin};
+use super::ipam::AddressPool;
 
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
-/// Time after which Docker is told that a removal is done, even if that is unfinished. Docker holds locks while it waits.
+/// Time after which Docker is told that a removal is done, even if that is unfinished. Docker holds
+/// locks while it waits.
 const REMOVAL_TIMEOUT: Duration = Duration::from_millis(4500);
-/// Time limit of other calls, while the daemon responds. Docker itself limits only those to a managed plugin, to 30 s.
+/// Time limit of other calls, while the daemon responds. Docker itself limits only those to a
+/// managed plugin, to 30 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(100);
 /// Interval at which the daemon's loop is checked during a call.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +37,7 @@ const MAX_SILENT_CHECKS: u32 = 8;
 /// Body of any request; each call uses some of the fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Request {
+pub(crate) struct PluginRequest {
     #[serde(rename = "NetworkID")]
     pub(super) network_id: String,
     #[serde(rename = "EndpointID")]
@@ -41,14 +45,14 @@ pub(crate) struct Request {
     /// `Join`: path of the container's network namespace, which may not exist yet.
     pub(super) sandbox_key: String,
     /// `CreateEndpoint`: addresses that Docker has chosen.
-    pub(super) interface: Option<Interface>,
+    pub(super) interface: Option<RequestInterface>,
     /// Options by name.
     pub(super) options: Option<Map<String, Value>>,
     /// `CreateNetwork`: subnets of the network.
     #[serde(rename = "IPv4Data")]
-    pub(super) ipv4_data: Option<Vec<Subnet>>,
+    pub(super) ipv4_data: Option<Vec<RequestSubnet>>,
     #[serde(rename = "IPv6Data")]
-    pub(super) ipv6_data: Option<Vec<Subnet>>,
+    pub(super) ipv6_data: Option<Vec<RequestSubnet>>,
     /// `RequestPool`: subnet, or empty.
     pub(super) pool: String,
     /// `RequestPool`: range to allocate from, or empty.
@@ -62,7 +66,7 @@ pub(crate) struct Request {
     pub(super) address: String,
 }
 
-impl Request {
+impl PluginRequest {
     pub(super) fn option(&self, name: &str) -> Option<&Value> {
         self.options.as_ref()?.get(name)
     }
@@ -71,7 +75,7 @@ impl Request {
 /// Subnet of a network.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Subnet {
+pub(super) struct RequestSubnet {
     pub(super) address_space: String,
     pub(super) pool: String,
     pub(super) gateway: String,
@@ -82,7 +86,7 @@ pub(super) struct Subnet {
 /// Addresses of an endpoint; IP addresses have their prefix length.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Interface {
+pub(super) struct RequestInterface {
     pub(super) address: String,
     #[serde(rename = "AddressIPv6")]
     pub(super) address_ipv6: String,
@@ -90,9 +94,9 @@ pub(super) struct Interface {
 }
 
 /// Returns the router for the calls of one driver. `plugin` is called for each.
-pub fn router<B: Backend>(
+pub fn router<B: PluginBackend>(
     plugin: impl Fn() -> Arc<Plugin<B>> + Clone + Send + Sync + 'static,
-    driver: Driver,
+    driver: NetworkDriver,
 ) -> Router {
     Router::new().fallback(async move |method: Method, uri: Uri, body: Bytes| {
         let path = if method == Method::POST { uri.path() } else { "" };
@@ -102,15 +106,15 @@ pub fn router<B: Backend>(
         let response = match call_in_time(&plugin, &driver, path, body).await {
             Ok(Some(answer)) => respond(StatusCode::OK, &answer),
             Ok(None) => (StatusCode::NOT_FOUND, "404 page not found\n").into_response(),
-            Err(error @ Refusal::Json(_)) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
+            Err(error @ PluginRefusal::Json(_)) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
             Err(refusal) => {
                 if matches!(
                     refusal,
-                    Refusal::NotRunning
-                        | Refusal::TimedOut
-                        | Refusal::Undescribed
-                        | Refusal::StartLater(_)
-                        | Refusal::CutOff(_)
+                    PluginRefusal::NotRunning
+                        | PluginRefusal::TimedOut
+                        | PluginRefusal::Undescribed
+                        | PluginRefusal::StartLater(_)
+                        | PluginRefusal::CutOff(_)
                 ) {
                     plugin.backlog.add_refusal();
                 }
@@ -119,7 +123,8 @@ pub fn router<B: Backend>(
                 respond(StatusCode::INTERNAL_SERVER_ERROR, &json!({"Err": why}))
             }
         };
-        // Each call needs a connection of its own, which the standby process can accept if the daemon hangs.
+        // Each call needs a connection of its own, which the standby process can accept if the
+        // daemon hangs.
         ([(header::CONNECTION, "close")], response)
     })
 }
@@ -133,9 +138,9 @@ fn respond(status: StatusCode, answer: &Value) -> Response {
         .into_response()
 }
 
-/// Completes once the daemon's loop has stopped. Intervals are counted, so that time in which the whole process stood still
-/// counts only once.
-async fn hung(backend: &impl Backend) {
+/// Completes once the daemon's loop has stopped. Intervals are counted, so that time in which the
+/// whole process stood still counts only once.
+async fn hung(backend: &impl PluginBackend) {
     loop {
         sleep(CHECK_INTERVAL).await;
 
@@ -153,16 +158,18 @@ async fn hung(backend: &impl Backend) {
     }
 }
 
-/// Executes a call, and waits for it while the daemon responds. A late removal is confirmed and goes on; a late creation is refused and undone.
-async fn call_in_time<B: Backend>(
+/// Executes a call, and waits for it while the daemon responds. A late removal is confirmed and
+/// goes on; a late creation is refused and undone.
+async fn call_in_time<B: PluginBackend>(
     plugin: &Arc<Plugin<B>>,
-    driver: &Driver,
+    driver: &NetworkDriver,
     path: &str,
     body: Bytes,
-) -> Result<Option<Value>, Refusal> {
+) -> Result<Option<Value>, PluginRefusal> {
     let name = path.rsplit('.').next().unwrap_or_default();
     if name == "RequestAddress" {
-        // An address that is asked for again must be released first. The wait for a free one has its own timeout.
+        // An address that is asked for again must be released first. The wait for a free one has
+        // its own timeout.
         plugin.catch_up().await;
         return call(plugin, driver, path, &body).await;
     }
@@ -179,7 +186,7 @@ async fn call_in_time<B: Backend>(
         let is_late = answer.send(result).is_err();
         if is_late
             && creates_endpoint
-            && let Ok(request) = serde_json::from_slice::<Request>(&body)
+            && let Ok(request) = serde_json::from_slice::<PluginRequest>(&body)
         {
             plugin.delete_endpoint(&request.endpoint_id).await;
         }
@@ -202,20 +209,20 @@ async fn call_in_time<B: Backend>(
             if is_removal || name == "EndpointOperInfo" {
                 Ok(Some(json!({})))
             } else {
-                Err(Refusal::TimedOut)
+                Err(PluginRefusal::TimedOut)
             }
         }
     }
 }
 
 /// Executes a call, and returns its answer; `None` if the driver has no such call.
-async fn call<B: Backend>(
+async fn call<B: PluginBackend>(
     plugin: &Plugin<B>,
-    driver: &Driver,
+    driver: &NetworkDriver,
     path: &str,
     body: &[u8],
-) -> Result<Option<Value>, Refusal> {
-    let request = || serde_json::from_slice::<Request>(body);
+) -> Result<Option<Value>, PluginRefusal> {
+    let request = || serde_json::from_slice::<PluginRequest>(body);
     let backend = &plugin.backend;
     let done = |()| json!({});
 
@@ -229,7 +236,7 @@ async fn call<B: Backend>(
                 json!({"Err": "", "Scope": driver.scope.as_str(), "ConnectivityScope": ""})
             }
             "CreateNetwork" | "CreateEndpoint" | "Join" if B::STANDBY => {
-                return Err(Refusal::NotRunning);
+                return Err(PluginRefusal::NotRunning);
             }
             "CreateNetwork" => plugin.create_network(&request()?).map(done)?,
             "DeleteNetwork" => {
@@ -280,25 +287,30 @@ async fn call<B: Backend>(
                 json!({})
             }
             "RequestAddress" => {
-                let Request {
+                let PluginRequest {
                     pool_id, address, ..
                 } = request()?;
-                let pool = Pool::from_id(
+                let pool = AddressPool::from_id(
                     &pool_id,
-                    backend.default_subnet().ok_or(Refusal::NoAllocation)?,
+                    backend
+                        .default_subnet()
+                        .ok_or(PluginRefusal::NoAllocation)?,
                 )?;
                 let taken = plugin.request_address(pool, &address).await?;
                 json!({"Error": "", "Address": taken.to_string(), "Data": null})
             }
-            // Docker returns, without a pool, the IPv6 address that `CreateEndpoint` has offered. That was never allocated.
+            // Docker returns, without a pool, the IPv6 address that `CreateEndpoint` has offered.
+            // That was never allocated.
             "ReleaseAddress" if request()?.pool_id.is_empty() => json!({}),
             "ReleaseAddress" => {
-                let Request {
+                let PluginRequest {
                     pool_id, address, ..
                 } = request()?;
-                let pool = Pool::from_id(
+                let pool = AddressPool::from_id(
                     &pool_id,
-                    backend.default_subnet().ok_or(Refusal::NoAllocation)?,
+                    backend
+                        .default_subnet()
+                        .ok_or(PluginRefusal::NoAllocation)?,
                 )?;
                 plugin.release_address(pool, &address).await.map(done)?
             }

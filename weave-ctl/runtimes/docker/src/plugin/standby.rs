@@ -1,5 +1,5 @@
-//! Backend of the standby process, which answers Docker while the daemon does not (control.md 4.9): removals
-//! succeed, creations are refused with a reason.
+//! Backend of the standby process, which answers Docker while the daemon does not (control.md 4.9):
+//! removals succeed, creations are refused with a reason.
 
 use weave_endpoints::Error;
 use weave_linux::firewall::policy_table;
@@ -7,15 +7,15 @@ use weave_linux::{Netlink, plugin_pair};
 use weave_policy::published;
 use weave_types::address::{Address, Cidr};
 
-use super::Refusal;
-use super::backend::Backend;
-use super::backlog::{Backlog, Removal};
+use super::PluginRefusal;
+use super::backend::PluginBackend;
+use super::backlog::{Backlog, PendingRemoval};
 
 /// Backend that records removals for the daemon, and refuses allocations.
 #[derive(Clone, Debug)]
 pub(crate) struct StandbyBackend(pub(crate) Backlog);
 
-impl Backend for StandbyBackend {
+impl PluginBackend for StandbyBackend {
     const STANDBY: bool = true;
 
     /// Any subnet will do: existing networks name their own, and new ones are refused.
@@ -23,13 +23,13 @@ impl Backend for StandbyBackend {
         "10.32.0.0/12".parse().ok()
     }
 
-    async fn release(&self, addr: Address) -> Result<(), Refusal> {
-        self.0.add(Removal::Address(addr.into())).await;
+    async fn release(&self, addr: Address) -> Result<(), PluginRefusal> {
+        self.0.add(PendingRemoval::Address(addr.into())).await;
         Ok(())
     }
 
     async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {
-        self.0.add(Removal::Endpoint(id.to_owned())).await;
+        self.0.add(PendingRemoval::Endpoint(id.to_owned())).await;
 
         let nl = Netlink::current().await?;
         let Some(link) = nl.find_link(&plugin_pair::port(id)).await? else {

@@ -1,13 +1,14 @@
-//! Stopped containers on the plugin's networks. Docker has deleted their endpoints, so weave has no record of them.
+//! Stopped containers on the plugin's networks. Docker has deleted their endpoints, so weave has no
+//! record of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::Value;
-use weave_endpoints::Container;
+use weave_endpoints::EndpointContainer;
 
 use super::listing;
-use super::options::{FILE_NAME, Networks};
+use super::options::{DockerNetworkStore, FILE_NAME};
 use crate::image::{BoundedImageConfig, ImageResponse};
 use crate::{DockerError, client, lookup};
 
@@ -15,8 +16,8 @@ use crate::{DockerError, client, lookup};
 ///
 /// # Errors
 /// The engine's message, or the reason why there is no answer.
-pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<Container>, DockerError> {
-    let ours = Networks::load(data_dir.join(FILE_NAME)).ids();
+pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<EndpointContainer>, DockerError> {
+    let ours = DockerNetworkStore::load(data_dir.join(FILE_NAME)).ids();
     if ours.is_empty() {
         return Ok(Vec::new());
     }
@@ -45,10 +46,10 @@ pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<Container>, DockerE
     let mut containers = Vec::new();
     for mut found in stopped {
         found.image = images.get(&found.image_id).cloned();
-        let mut container = Container {
+        let mut container = EndpointContainer {
             id: found.id.clone(),
             name: found.name.clone(),
-            ..Container::default()
+            ..EndpointContainer::default()
         };
 
         // With invalid labels, it is listed by its name alone.

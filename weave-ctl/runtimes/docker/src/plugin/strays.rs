@@ -1,7 +1,8 @@
-//! Cuts off running containers whose subnets or addresses have passed to others, as after `weave reset`.
+//! Cuts off running containers whose subnets or addresses have passed to others, as after `weave
+//! reset`.
 //!
-//! Membership follows from addresses, and Docker cannot change those of a running container. So an interface that the
-//! plugin would refuse to create now is deleted.
+//! Membership follows from addresses, and Docker cannot change those of a running container. So an
+//! interface that the plugin would refuse to create now is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,21 +18,22 @@ use weave_linux::problems;
 use weave_node::RequestError;
 use weave_types::address::{Address, Cidr};
 
-use super::Refusal;
-use super::backend::Backend as _;
+use super::PluginRefusal;
+use super::backend::PluginBackend as _;
 use super::driver::Plugin;
 use super::leaks::UnusedAddresses;
-use super::options::{Kind, Known};
+use super::options::{DockerNetworkKind, DockerNetworkRecord};
 use crate::client;
 
-/// Shortest and longest pause between checks. A host that has just joined learns of conflicts bit by bit.
+/// Shortest and longest pause between checks. A host that has just joined learns of conflicts bit
+/// by bit.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// Time limit for a claim, during which Docker cannot remove the endpoint.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Endpoint of a running container.
-struct Member {
+struct RunningEndpoint {
     container: String,
     network_name: String,
     network_id: String,
@@ -43,7 +45,7 @@ fn text(value: &Value) -> String {
 }
 
 /// Returns the endpoints in Docker's list of containers, by their IDs.
-fn members(containers: &[Value]) -> BTreeMap<String, Member> {
+fn members(containers: &[Value]) -> BTreeMap<String, RunningEndpoint> {
     let mut all = BTreeMap::new();
 
     for container in containers {
@@ -58,7 +60,7 @@ fn members(containers: &[Value]) -> BTreeMap<String, Member> {
                 continue;
             };
 
-            let member = Member {
+            let member = RunningEndpoint {
                 container: text(&container["Names"][0])
                     .trim_start_matches('/')
                     .to_owned(),
@@ -74,7 +76,8 @@ fn members(containers: &[Value]) -> BTreeMap<String, Member> {
 }
 
 impl Plugin<Endpoints> {
-    /// Checks the running containers at intervals, and whenever the named networks change. Never returns.
+    /// Checks the running containers at intervals, and whenever the named networks change. Never
+    /// returns.
     pub(crate) async fn cut_off_strays(&self) {
         let mut changes = self.backend.control().node.network_changes();
         let mut cut_off = BTreeSet::new();
@@ -97,7 +100,7 @@ impl Plugin<Endpoints> {
         &self,
         cut_off: &mut BTreeSet<String>,
         unused: &mut UnusedAddresses,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PluginRefusal> {
         if self.networks.ids().is_empty() {
             let records = self
                 .backend
@@ -133,7 +136,7 @@ impl Plugin<Endpoints> {
             let Some(why) = fault else { continue };
             self.delete_endpoint(id).await;
 
-            let Member {
+            let RunningEndpoint {
                 container,
                 network_name,
                 ..
@@ -152,7 +155,7 @@ impl Plugin<Endpoints> {
     }
 
     /// Gives the endpoints on Docker's bridges the IDs that their ports have.
-    fn rename_bridged(&self, members: &mut BTreeMap<String, Member>) {
+    fn rename_bridged(&self, members: &mut BTreeMap<String, RunningEndpoint>) {
         for (id, member) in std::mem::take(members) {
             let is_bridged = self
                 .networks
@@ -167,33 +170,44 @@ impl Plugin<Endpoints> {
         }
     }
 
-    /// Returns why an endpoint must be cut off. That cannot be undone, so a failure that may pass is no reason. `owned` has
-    /// the addresses that are allocated on this host.
-    async fn fault(&self, id: &str, member: &Member, owned: &BTreeSet<Address>) -> Option<Refusal> {
+    /// Returns why an endpoint must be cut off. That cannot be undone, so a failure that may pass
+    /// is no reason. `owned` has the addresses that are allocated on this host.
+    async fn fault(
+        &self,
+        id: &str,
+        member: &RunningEndpoint,
+        owned: &BTreeSet<Address>,
+    ) -> Option<PluginRefusal> {
         let address = member.address;
         let checked = self.check_endpoint(&member.network_id, &[address]).await;
         let known = self.networks.get(&member.network_id)?;
 
         match checked {
             Ok(()) => {}
-            Err(why @ (Refusal::Overlap(_) | Refusal::SubnetOf(..))) => return Some(why),
-            Err(why @ (Refusal::Outside(_) | Refusal::Named(RequestError::BadRequest(_)))) => {
+            Err(why @ (PluginRefusal::Overlap(_) | PluginRefusal::SubnetOf(..))) => {
+                return Some(why);
+            }
+            Err(
+                why @ (PluginRefusal::Outside(_)
+                | PluginRefusal::Named(RequestError::BadRequest(_))),
+            ) => {
                 let is_on_named = self.backend.networks().at(address.ip()).is_some();
                 return (is_on_named || was_isolated(&known)).then_some(why);
             }
             Err(_) => return None,
         }
 
-        let is_allocated = known.is_named() || known.kind == Kind::Default;
+        let is_allocated = known.is_named() || known.kind == DockerNetworkKind::Default;
         if !is_allocated || owned.contains(&address.addr) {
             return None;
         }
 
-        // Docker releases an address after its endpoint, so the lock keeps the claim from outliving both.
+        // Docker releases an address after its endpoint, so the lock keeps the claim from outliving
+        // both.
         let slot = self.backend.lock(&plugin_pair::port(id)).await;
         if slot.record().is_some() {
             let claimed = timeout(CLAIM_TIMEOUT, self.backend.claim(address)).await;
-            if !matches!(claimed, Ok(Err(Refusal::Allocator(_)))) {
+            if !matches!(claimed, Ok(Err(PluginRefusal::Allocator(_)))) {
                 return None;
             }
         }
@@ -207,11 +221,12 @@ impl Plugin<Endpoints> {
             .await
             .ok()?;
 
-        is_used.then_some(Refusal::InUse(address.ip()))
+        is_used.then_some(PluginRefusal::InUse(address.ip()))
     }
 }
 
-/// Returns whether all containers of a Docker network have been on a named network. Those of Weave Net may not have.
-fn was_isolated(known: &Known) -> bool {
+/// Returns whether all containers of a Docker network have been on a named network. Those of Weave
+/// Net may not have.
+fn was_isolated(known: &DockerNetworkRecord) -> bool {
     known.held.is_some() && known.subnets.len() == 1
 }

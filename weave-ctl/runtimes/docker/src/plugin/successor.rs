@@ -1,7 +1,9 @@
-//! Finds the container for which Docker asks the IPAM driver for an address, so that it gets that of its predecessor.
+//! Finds the container for which Docker asks the IPAM driver for an address, so that it gets that
+//! of its predecessor.
 //!
-//! The request does not name the container. If several start at once, it stays unknown, and their first update gives them their
-//! predecessors' addresses as well (see [`weave_linux::former_addresses`]).
+//! The request does not name the container. If several start at once, it stays unknown, and their
+//! first update gives them their predecessors' addresses as well (see
+//! [`weave_linux::former_addresses`]).
 
 use std::time::Duration;
 
@@ -11,10 +13,12 @@ use weave_types::address::{Address, Cidr};
 
 use crate::internals;
 
-/// Time limit for the search. An engine that is starting answers no requests, but asks for addresses.
+/// Time limit for the search. An engine that is starting answers no requests, but asks for
+/// addresses.
 const LIMIT: Duration = Duration::from_millis(700);
 
-/// Returns the address in `range` that waits for the container which the engine at `docker` is starting.
+/// Returns the address in `range` that waits for the container which the engine at `docker` is
+/// starting.
 pub(super) async fn address(endpoints: &Endpoints, docker: &str, range: Cidr) -> Option<Address> {
     let awaited = endpoints.awaited_names(range);
     if docker.is_empty() || awaited.is_empty() {
@@ -24,7 +28,7 @@ pub(super) async fn address(endpoints: &Endpoints, docker: &str, range: Cidr) ->
     let found = timeout(LIMIT, internals::locked_container(docker, &awaited))
         .await
         .ok()??;
-    let mut container = weave_endpoints::Container {
+    let mut container = weave_endpoints::EndpointContainer {
         name: found.name.clone(),
         ..Default::default()
     };

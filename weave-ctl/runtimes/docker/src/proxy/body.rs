@@ -13,7 +13,7 @@ use hyper::header::{
 use hyper::{HeaderMap, Response};
 use tokio::sync::Notify;
 
-use super::Failure;
+use super::ProxyFailure;
 use super::shared::SharedStream;
 
 /// Body of any kind.
@@ -33,7 +33,7 @@ pub(super) fn set_length(headers: &mut HeaderMap, length: usize) {
 }
 
 /// Returns the proxy's own error response.
-pub(super) fn error_response(failure: &Failure) -> Response<AnyBody> {
+pub(super) fn error_response(failure: &ProxyFailure) -> Response<AnyBody> {
     let text = format!("{}\n", crate::printable(failure));
     let mut answer = Response::new(AnyBody::default());
     *answer.status_mut() = failure.status();
@@ -48,10 +48,11 @@ pub(super) fn error_response(failure: &Failure) -> Response<AnyBody> {
     answer
 }
 
-/// Returns a request body for its way to Docker. `sent` is notified when Docker has the whole request.
+/// Returns a request body for its way to Docker. `sent` is notified when Docker has the whole
+/// request.
 pub(super) fn request_body(upstream: SharedStream, body: AnyBody, sent: Arc<Notify>) -> AnyBody {
-    let sending = Sending { upstream, sent };
-    let passed = Passed {
+    let sending = SendGuard { upstream, sent };
+    let passed = RelayedBody {
         body,
         alongside: None,
         _kept: sending,
@@ -60,19 +61,19 @@ pub(super) fn request_body(upstream: SharedStream, body: AnyBody, sent: Arc<Noti
 }
 
 /// Dropped when hyper has read all of a request body; the next flush then completes the request.
-struct Sending {
+struct SendGuard {
     upstream: SharedStream,
     sent: Arc<Notify>,
 }
 
-impl Drop for Sending {
+impl Drop for SendGuard {
     fn drop(&mut self) {
         self.upstream.when_flushed(self.sent.clone());
     }
 }
 
 /// Body that is passed on unchanged.
-pub(super) struct Passed<B, K> {
+pub(super) struct RelayedBody<B, K> {
     pub(super) body: B,
     /// Work that is done while the body is read; `None` once done.
     pub(super) alongside: Option<BoxFuture<'static, ()>>,
@@ -80,7 +81,7 @@ pub(super) struct Passed<B, K> {
     pub(super) _kept: K,
 }
 
-impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin, K: Unpin> Body for Passed<B, K> {
+impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin, K: Unpin> Body for RelayedBody<B, K> {
     type Data = Bytes;
     type Error = hyper::Error;
 

@@ -4,9 +4,9 @@ use serde::Deserialize;
 use weave_policy::sandbox;
 
 use super::hostname::{add_nameserver, set_hostname};
-use super::object::Object;
+use super::object::RawJsonObject;
 use super::rules::{NotAttached, VARIABLE, is_attachable, requested_addresses, wants_dns};
-use super::{Failure, Settings};
+use super::{ProxyFailure, RewriteSettings};
 use crate::inspect::{WAIT_MOUNT, WAIT_PROGRAM};
 use crate::plugin::network;
 
@@ -43,7 +43,7 @@ const CONTAINER_FIELDS: [&str; 26] = [
 /// Relevant part of an image's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Image {
+pub(crate) struct ImageDefaults {
     /// Entrypoint of the image's containers.
     pub(crate) entrypoint: Option<Vec<String>>,
     /// Arguments of the entrypoint, or the command without one.
@@ -52,30 +52,35 @@ pub(crate) struct Image {
     pub(crate) env: Option<Vec<String>>,
 }
 
-/// Returns whether the request is for a sandbox on Docker's default bridge. That interface is open until the container is
-/// attached, and an image has many ways to run before the wait helper: a health check, a volume, a symbolic link.
-pub(crate) fn is_sandbox_on_bridge(request: &Object) -> Result<bool, Failure> {
+/// Returns whether the request is for a sandbox on Docker's default bridge. That interface is open
+/// until the container is attached, and an image has many ways to run before the wait helper: a
+/// health check, a volume, a symbolic link.
+pub(crate) fn is_sandbox_on_bridge(request: &RawJsonObject) -> Result<bool, ProxyFailure> {
     let mode = network_mode(request)?;
     Ok(is_attachable(&mode)
         && mode != "none"
         && request.labels("Labels")?.contains_key(sandbox::LABEL))
 }
 
-/// Returns the network of a sandbox that is neither on Docker's default bridge nor without a network. The caller must refuse it
-/// unless that is one of weave's, because Docker would start it without waiting for its rules.
-pub(crate) fn other_network_of_sandbox(request: &Object) -> Result<Option<String>, Failure> {
+/// Returns the network of a sandbox that is neither on Docker's default bridge nor without a
+/// network. The caller must refuse it unless that is one of weave's, because Docker would start it
+/// without waiting for its rules.
+pub(crate) fn other_network_of_sandbox(
+    request: &RawJsonObject,
+) -> Result<Option<String>, ProxyFailure> {
     let mode = network_mode(request)?;
     let is_sandbox = request.labels("Labels")?.contains_key(sandbox::LABEL);
 
     Ok((is_sandbox && !is_attachable(&mode)).then_some(mode))
 }
 
-/// Moves a container from Docker's default bridge to the network `weave`, where its rules precede its first process.
-pub(crate) fn move_to_weave(mut request: Object) -> Result<Object, Failure> {
+/// Moves a container from Docker's default bridge to the network `weave`, where its rules precede
+/// its first process.
+pub(crate) fn move_to_weave(mut request: RawJsonObject) -> Result<RawJsonObject, ProxyFailure> {
     let env = request.texts("Env")?;
     let addresses = env.iter().find_map(|entry| entry.strip_prefix(VARIABLE));
     if !matches!(addresses, None | Some("" | "net:default")) {
-        return Err(Failure::Unconfined("it has WEAVE_CIDR"));
+        return Err(ProxyFailure::Unconfined("it has WEAVE_CIDR"));
     }
 
     let mut host_config = host_config(&request)?;
@@ -97,9 +102,9 @@ pub(crate) fn move_to_weave(mut request: Object) -> Result<Object, Failure> {
 
 /// Returns why the request is forwarded unchanged, as far as the request alone decides that.
 pub(crate) fn skip_reason(
-    request: &Object,
+    request: &RawJsonObject,
     default_ipalloc: bool,
-) -> Result<Option<NotAttached>, Failure> {
+) -> Result<Option<NotAttached>, ProxyFailure> {
     let refused = requested_addresses(
         &network_mode(request)?,
         &request.texts("Env")?,
@@ -111,9 +116,10 @@ pub(crate) fn skip_reason(
     Ok(refused.filter(|why| *why != NotAttached::NotRequested))
 }
 
-/// Returns the Docker network of a container that is not attached although its user probably expects that: one with
-/// `WEAVE_CIDR`, or one of Compose, which gives each project a network. Attaching it would publish a private service.
-pub(crate) fn passed_over(request: &Object, default_ipalloc: bool) -> Option<String> {
+/// Returns the Docker network of a container that is not attached although its user probably
+/// expects that: one with `WEAVE_CIDR`, or one of Compose, which gives each project a network.
+/// Attaching it would publish a private service.
+pub(crate) fn passed_over(request: &RawJsonObject, default_ipalloc: bool) -> Option<String> {
     let mode = network_mode(request).ok()?;
     let env = request.texts("Env").ok()?;
     let labels = request.labels("Labels").ok()?;
@@ -124,13 +130,14 @@ pub(crate) fn passed_over(request: &Object, default_ipalloc: bool) -> Option<Str
     (is_expected && is_network).then_some(mode)
 }
 
-/// Returns the rewritten request, or `None` to forward it unchanged. `name` is the container name in the query.
+/// Returns the rewritten request, or `None` to forward it unchanged. `name` is the container name
+/// in the query.
 pub(crate) fn rewrite(
-    mut request: Object,
+    mut request: RawJsonObject,
     name: &str,
-    image: &Image,
-    settings: &Settings,
-) -> Result<Option<Object>, Failure> {
+    image: &ImageDefaults,
+    settings: &RewriteSettings,
+) -> Result<Option<RawJsonObject>, ProxyFailure> {
     let mut env = request.texts("Env")?;
     env.extend(image.env.iter().flatten().cloned());
     if requested_addresses(&network_mode(&request)?, &env, settings.default_ipalloc).is_err() {
@@ -152,19 +159,24 @@ pub(crate) fn rewrite(
     Ok(Some(request))
 }
 
-fn network_mode(request: &Object) -> Result<String, Failure> {
+fn network_mode(request: &RawJsonObject) -> Result<String, ProxyFailure> {
     Ok(host_config(request)?.text("NetworkMode")?)
 }
 
-/// Returns the host configuration. Without a `HostConfig`, Docker reads it from the remaining fields of the request.
-fn host_config(request: &Object) -> Result<Object, Failure> {
+/// Returns the host configuration. Without a `HostConfig`, Docker reads it from the remaining
+/// fields of the request.
+fn host_config(request: &RawJsonObject) -> Result<RawJsonObject, ProxyFailure> {
     let inside = request.object("HostConfig")?;
     Ok(inside.unwrap_or_else(|| request.without(&CONTAINER_FIELDS)))
 }
 
-/// Makes the wait helper the first word of the entrypoint. Copies the image's entrypoint and command into the request
-/// where Docker would have used them, because Docker ignores both once the request has an entrypoint.
-fn prepend_wait_helper(request: &mut Object, image: &Image) -> Result<(), Failure> {
+/// Makes the wait helper the first word of the entrypoint. Copies the image's entrypoint and
+/// command into the request where Docker would have used them, because Docker ignores both once the
+/// request has an entrypoint.
+fn prepend_wait_helper(
+    request: &mut RawJsonObject,
+    image: &ImageDefaults,
+) -> Result<(), ProxyFailure> {
     let mut entrypoint = request.one_or_more("Entrypoint")?;
     let mut cmd = request.one_or_more("Cmd")?;
 
@@ -180,7 +192,7 @@ fn prepend_wait_helper(request: &mut Object, image: &Image) -> Result<(), Failur
     }
 
     if entrypoint.is_empty() && cmd.is_empty() {
-        return Err(Failure::NoCommand);
+        return Err(ProxyFailure::NoCommand);
     }
 
     if entrypoint.first().is_none_or(|first| first != WAIT_PROGRAM) {
@@ -192,9 +204,9 @@ fn prepend_wait_helper(request: &mut Object, image: &Image) -> Result<(), Failur
 
 /// Mounts a directory of the wait helper, in place of any other mount at the same path.
 pub(super) fn mount_wait_directory(
-    host_config: &mut Object,
+    host_config: &mut RawJsonObject,
     directory: &std::path::Path,
-) -> Result<(), Failure> {
+) -> Result<(), ProxyFailure> {
     let mut binds = host_config.texts("Binds")?;
     binds.retain(|bind| bind.split(':').nth(1) != Some(WAIT_MOUNT));
     binds.push(format!("{}:{WAIT_MOUNT}:ro", directory.display()));
@@ -208,16 +220,21 @@ mod tests {
     use super::super::tests::settings;
     use super::*;
 
-    fn image() -> Image {
-        Image {
+    fn image() -> ImageDefaults {
+        ImageDefaults {
             entrypoint: Some(vec!["imgentry".to_owned()]),
             cmd: Some(vec!["imgcmd".to_owned()]),
             env: None,
         }
     }
 
-    fn forwarded(name: &str, sent: &str, image: &Image, settings: &Settings) -> Option<String> {
-        let request = Object::parse(sent.as_bytes()).unwrap().unwrap();
+    fn forwarded(
+        name: &str,
+        sent: &str,
+        image: &ImageDefaults,
+        settings: &RewriteSettings,
+    ) -> Option<String> {
+        let request = RawJsonObject::parse(sent.as_bytes()).unwrap().unwrap();
         if skip_reason(&request, settings.default_ipalloc)
             .unwrap()
             .is_some()
@@ -266,7 +283,7 @@ mod tests {
 
     #[test]
     fn entrypoint_and_command_follow_docker_rules() {
-        let only = |entrypoint: Option<&str>, cmd: Option<&str>| Image {
+        let only = |entrypoint: Option<&str>, cmd: Option<&str>| ImageDefaults {
             entrypoint: entrypoint.map(|e| vec![e.to_owned()]),
             cmd: cmd.map(|c| vec![c.to_owned()]),
             env: None,
@@ -312,7 +329,7 @@ mod tests {
                 Ok((r#"["/w/w","E"]"#, r#""c""#)),
             ),
         ] {
-            let mut request = Object::parse(sent.as_bytes()).unwrap().unwrap();
+            let mut request = RawJsonObject::parse(sent.as_bytes()).unwrap().unwrap();
             let result = prepend_wait_helper(&mut request, &image)
                 .map_err(|_| ())
                 .map(|()| {
@@ -322,16 +339,16 @@ mod tests {
             let expected = expected.map(|(e, c): (&str, &str)| (e.to_owned(), c.to_owned()));
             assert_eq!(result, expected, "{sent} {image:?}");
         }
-        assert_eq!(Failure::NoCommand.to_string(), "No command specified");
+        assert_eq!(ProxyFailure::NoCommand.to_string(), "No command specified");
     }
 
     #[test]
     fn weave_cidr_in_request_or_image_decides() {
-        let on_request_only = Settings {
+        let on_request_only = RewriteSettings {
             default_ipalloc: false,
             ..settings()
         };
-        let with_env = |env: &str| Image {
+        let with_env = |env: &str| ImageDefaults {
             env: Some(vec![env.to_owned()]),
             ..image()
         };
@@ -362,7 +379,7 @@ mod tests {
     fn a_sandbox_never_starts_on_the_default_bridge() {
         let request = |fields: &str| {
             let text = format!(r#"{{"Labels":{{"weave.egress":""}},{fields}}}"#);
-            Object::parse(text.as_bytes()).unwrap().unwrap()
+            RawJsonObject::parse(text.as_bytes()).unwrap().unwrap()
         };
         for (mode, is_moved) in [
             ("", true),
@@ -386,7 +403,7 @@ mod tests {
         for addresses in ["none", "10.2.0.1/24"] {
             let refused = move_to_weave(request(&format!(r#""Env":["WEAVE_CIDR={addresses}"]"#)));
             assert!(
-                matches!(refused, Err(Failure::Unconfined(_))),
+                matches!(refused, Err(ProxyFailure::Unconfined(_))),
                 "{addresses}"
             );
         }
@@ -394,7 +411,7 @@ mod tests {
 
     #[test]
     fn only_the_mount_is_added_without_dns() {
-        let plain = Settings {
+        let plain = RewriteSettings {
             dns: None,
             multicast: false,
             ..settings()
@@ -442,7 +459,7 @@ mod tests {
                 "Wrong type for NetworkMode field, expected string, but got number",
             ),
         ] {
-            let request = Object::parse(sent.as_bytes()).unwrap().unwrap();
+            let request = RawJsonObject::parse(sent.as_bytes()).unwrap().unwrap();
             assert_eq!(skip_reason(&request, true).unwrap_err().to_string(), text);
         }
     }

@@ -1,12 +1,12 @@
-//! Rewrites exec requests, so that the command waits for the container's interface (control.md 4.3, "exec create").
-//! No I/O.
+//! Rewrites exec requests, so that the command waits for the container's interface (control.md 4.3,
+//! "exec create"). No I/O.
 
-use super::Failure;
-use super::object::Object;
+use super::ProxyFailure;
+use super::object::RawJsonObject;
 use crate::inspect::WAIT_PROGRAM;
 
 /// Returns the rewritten request, or `None` to forward it unchanged.
-pub(crate) fn rewrite(mut request: Object) -> Result<Option<Object>, Failure> {
+pub(crate) fn rewrite(mut request: RawJsonObject) -> Result<Option<RawJsonObject>, ProxyFailure> {
     let mut cmd = request.one_or_more("Cmd")?;
     // Docker itself refuses an empty command.
     if cmd.first().is_none_or(|first| first == WAIT_PROGRAM) {
@@ -35,7 +35,7 @@ mod tests {
             (r#"{"Cmd":[]}"#, None),
             (r"{}", None),
         ] {
-            let request = Object::parse(sent.as_bytes()).unwrap().unwrap();
+            let request = RawJsonObject::parse(sent.as_bytes()).unwrap().unwrap();
             let got = rewrite(request).unwrap();
             let got = got.map(|request| serde_json::to_string(&request).unwrap());
             assert_eq!(got.as_deref(), expected, "{sent}");

@@ -10,26 +10,27 @@ use hyper::header::{CONNECTION, HOST, HeaderValue, UPGRADE};
 use hyper::{HeaderMap, Request, Response, Uri};
 use tokio::sync::{Notify, mpsc};
 
-use super::body::{AnyBody, Passed, error_response, request_body};
-use super::hijack::Hijack;
+use super::body::{AnyBody, RelayedBody, error_response, request_body};
+use super::hijack::HijackedConnection;
 use super::intercept::{AfterResponse, can_fill_in_address, with_warning};
 use super::shared::SharedStream;
 use super::upstream::is_stream;
-use super::{Failure, Proxy};
+use super::{Proxy, ProxyFailure};
 
 /// Connection of the client that sent the request.
 #[derive(Clone)]
-pub(super) struct Client {
+pub(super) struct ProxyClient {
     pub(super) stream: SharedStream,
-    /// Channel to the task that serves this connection, which takes it over from hyper when it becomes a raw stream.
-    pub(super) hijacks: mpsc::Sender<Hijack>,
+    /// Channel to the task that serves this connection, which takes it over from hyper when it
+    /// becomes a raw stream.
+    pub(super) hijacks: mpsc::Sender<HijackedConnection>,
 }
 
 impl Proxy {
     /// Returns the response to a request. Does not return if the connection becomes a stream.
     pub(super) async fn respond(
         self: Arc<Self>,
-        client: Client,
+        client: ProxyClient,
         request: Request<Incoming>,
     ) -> Response<AnyBody> {
         self.exchange(client, request)
@@ -42,11 +43,11 @@ impl Proxy {
 
     async fn exchange(
         &self,
-        client: Client,
+        client: ProxyClient,
         request: Request<Incoming>,
-    ) -> Result<Response<AnyBody>, Failure> {
-        // If the connection may become a raw stream (attach, exec), the bytes after the request belong to that stream.
-        // The proxy must then not read ahead to detect the client's end.
+    ) -> Result<Response<AnyBody>, ProxyFailure> {
+        // If the connection may become a raw stream (attach, exec), the bytes after the request
+        // belong to that stream. The proxy must then not read ahead to detect the client's end.
         let is_streaming = may_become_stream(&request);
         let (ready, after) = self.intercept(request).await?;
 
@@ -77,10 +78,10 @@ impl Proxy {
                 }
             }
         };
-        let response = response.map_err(|e| Failure::Request(weave_types::error_chain(&e)))?;
+        let response = response.map_err(|e| ProxyFailure::Request(weave_types::error_chain(&e)))?;
 
         if is_stream(&response) {
-            let hijack = Hijack::new(response, upstream.stream, upstream.task).await?;
+            let hijack = HijackedConnection::new(response, upstream.stream, upstream.task).await?;
             let _ = client.hijacks.send(hijack).await;
             return pending().await;
         }
@@ -110,7 +111,7 @@ impl Proxy {
 
         let task = upstream.task;
         Ok(response.map(|body| {
-            let relayed = Passed {
+            let relayed = RelayedBody {
                 body,
                 alongside: (!ended).then_some(forward_eof),
                 _kept: task,

@@ -1,4 +1,5 @@
-//! Hijacked connections: after the HTTP heads they carry streams in both directions, as for attach and exec.
+//! Hijacked connections: after the HTTP heads they carry streams in both directions, as for attach
+//! and exec.
 
 use std::io;
 use std::pin::Pin;
@@ -11,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWriteExt as _, ReadBuf};
 use weave_types::stream::Stream;
 
-use super::Failure;
+use super::ProxyFailure;
 use super::shared::SharedStream;
 use crate::http::ConnectionTask;
 
@@ -19,27 +20,28 @@ use crate::http::ConnectionTask;
 const BUFFER: usize = 64 << 10;
 
 /// Connection to Docker that continues as a stream.
-pub(super) struct Hijack {
+pub(super) struct HijackedConnection {
     /// Encoded head of Docker's response.
     head: Vec<u8>,
     upstream: Box<dyn Stream>,
     _task: ConnectionTask,
 }
 
-impl Hijack {
+impl HijackedConnection {
     /// Takes over the connection on which a response has arrived.
     pub(super) async fn new(
         mut response: Response<Incoming>,
         stream: SharedStream,
         task: ConnectionTask,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, ProxyFailure> {
         let head = head(&response);
         let upstream: Box<dyn Stream> = if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let upgraded = hyper::upgrade::on(&mut response).await;
-            let upgraded = upgraded.map_err(|e| Failure::Request(e.to_string()))?;
+            let upgraded = upgraded.map_err(|e| ProxyFailure::Request(e.to_string()))?;
             Box::new(TokioIo::new(upgraded))
         } else {
-            // Without an upgrade, hyper reads the body until the connection ends, but does not write any more.
+            // Without an upgrade, hyper reads the body until the connection ends, but does not
+            // write any more.
             let body = response.into_body();
             let rest = Bytes::new();
             Box::new(tokio::io::join(BodyReader { body, rest }, stream))
@@ -52,7 +54,8 @@ impl Hijack {
         })
     }
 
-    /// Copies data in both directions until both have ended. The end of one direction is forwarded at once.
+    /// Copies data in both directions until both have ended. The end of one direction is forwarded
+    /// at once.
     pub(super) async fn run(mut self, mut client: SharedStream) -> io::Result<()> {
         client.write_all(&self.head).await?;
         client.flush().await?;

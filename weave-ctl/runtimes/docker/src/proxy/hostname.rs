@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use regex::Regex;
 
-use super::Failure;
-use super::object::Object;
+use super::ProxyFailure;
+use super::object::RawJsonObject;
 
 /// Maximum length of a host name with its domain, in bytes; the kernel's limit.
 const MAX_LENGTH: usize = 64;
@@ -41,14 +41,14 @@ impl HostnameRules {
     }
 }
 
-/// Sets the host name of a container that has none. `name` is the name in the request. Returns the search domain for
-/// the container.
+/// Sets the host name of a container that has none. `name` is the name in the request. Returns the
+/// search domain for the container.
 pub(super) fn set_hostname(
-    container: &mut Object,
+    container: &mut RawJsonObject,
     name: &str,
     rules: &HostnameRules,
     dns: &DnsSettings,
-) -> Result<String, Failure> {
+) -> Result<String, ProxyFailure> {
     let labels = match rules.label.as_str() {
         "" => BTreeMap::new(),
         _ => container.labels("Labels")?,
@@ -75,9 +75,10 @@ pub(super) fn set_hostname(
     Ok(search_domain("", &derived, dns))
 }
 
-/// Returns the search domain for a container: the domain of its host name. The GNU C library derives the search domain
-/// itself, but other libraries need the setting. If the host name has no domain, returns "." (no search domain) for a
-/// container with a `name`, since WeaveDNS also answers for names without a domain, and the local domain for any other.
+/// Returns the search domain for a container: the domain of its host name. The GNU C library
+/// derives the search domain itself, but other libraries need the setting. If the host name has no
+/// domain, returns "." (no search domain) for a container with a `name`, since WeaveDNS also
+/// answers for names without a domain, and the local domain for any other.
 pub(super) fn search_domain(hostname: &str, name: &str, dns: &DnsSettings) -> String {
     let hostname = hostname.trim_end_matches('.');
     match hostname.split_once('.') {
@@ -87,13 +88,13 @@ pub(super) fn search_domain(hostname: &str, name: &str, dns: &DnsSettings) -> St
     }
 }
 
-/// Appends WeaveDNS to the container's nameservers, and sets the search domain unless the container has one. Does
-/// nothing while WeaveDNS has no address.
+/// Appends WeaveDNS to the container's nameservers, and sets the search domain unless the container
+/// has one. Does nothing while WeaveDNS has no address.
 pub(super) fn add_nameserver(
-    host_config: &mut Object,
+    host_config: &mut RawJsonObject,
     dns: &DnsSettings,
     search: &str,
-) -> Result<(), Failure> {
+) -> Result<(), ProxyFailure> {
     let Some(address) = dns.address else {
         return Ok(());
     };
@@ -163,7 +164,7 @@ mod tests {
         };
         let rules = rules("", "(.*)", "$1");
         for (length, fits) in [(52, true), (53, false)] {
-            let mut container = Object::default();
+            let mut container = RawJsonObject::default();
             let search = set_hostname(&mut container, &"n".repeat(length), &rules, &dns).unwrap();
             assert_eq!(
                 (search == ".", container.is_empty()),
@@ -189,7 +190,7 @@ mod tests {
             ("c1", "web", "", "."),
             ("", "web", "", "weave.local."),
         ] {
-            let mut container = Object::default();
+            let mut container = RawJsonObject::default();
             container.set("Hostname", &hostname).unwrap();
             container.set("Domainname", &domain).unwrap();
             let search =

@@ -1,11 +1,11 @@
-//! Rewrites Docker's response to an inspection, so that it shows the address on the weave network (control.md 4.3,
-//! "inspect"). No I/O.
+//! Rewrites Docker's response to an inspection, so that it shows the address on the weave network
+//! (control.md 4.3, "inspect"). No I/O.
 
 use serde::Deserialize;
 use weave_types::address::Ipv6Network;
 
-use super::Failure;
-use super::object::Object;
+use super::ProxyFailure;
+use super::object::RawJsonObject;
 
 /// First address of a container on the weave network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct ContainerAddress {
 
 /// Kind of the inspected object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Inspected {
+pub(crate) enum InspectTarget {
     /// `/containers/ID/json`: the response describes the container.
     Container,
     /// `/exec/ID/json`: the response has the container in its field `Container`.
@@ -31,8 +31,8 @@ pub(crate) enum Inspected {
 const CONTAINER: &str = "Container";
 const NETWORK_SETTINGS: &str = "NetworkSettings";
 
-impl Inspected {
-    fn container(self, response: &Object) -> Result<Option<Object>, Failure> {
+impl InspectTarget {
+    fn container(self, response: &RawJsonObject) -> Result<Option<RawJsonObject>, ProxyFailure> {
         Ok(match self {
             Self::Container => Some(response.clone()),
             Self::Exec => response.object(CONTAINER)?,
@@ -40,10 +40,13 @@ impl Inspected {
     }
 
     /// Returns the ID of the container, and the process ID of its main process or 0.
-    pub(crate) fn process(self, response: &Object) -> Result<Option<(String, u32)>, Failure> {
+    pub(crate) fn process(
+        self,
+        response: &RawJsonObject,
+    ) -> Result<Option<(String, u32)>, ProxyFailure> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
-        struct State {
+        struct ProcessIdState {
             #[serde(default)]
             pid: i64,
         }
@@ -55,7 +58,7 @@ impl Inspected {
             return Ok(None);
         };
 
-        let state: State = serde_json::from_str(state.get())?;
+        let state: ProcessIdState = serde_json::from_str(state.get())?;
         // The process ID may belong to an earlier run of the container.
         let pid = u32::try_from(state.pid).unwrap_or_default();
         Ok(Some((container.text("Id")?, pid)))
@@ -64,9 +67,9 @@ impl Inspected {
     /// Returns the response with the address filled in, or `None` if it describes no container.
     pub(crate) fn rewrite(
         self,
-        mut response: Object,
+        mut response: RawJsonObject,
         address: &ContainerAddress,
-    ) -> Result<Option<Object>, Failure> {
+    ) -> Result<Option<RawJsonObject>, ProxyFailure> {
         let Some(mut container) = self.container(&response)? else {
             return Ok(None);
         };
@@ -110,10 +113,14 @@ mod tests {
         let expected = r#"{"Id":"abc","State":{"Pid":4711},"NetworkSettings":{"IPAddress":"10.32.0.1","IPPrefixLen":12,"MacAddress":"02:00:00:00:00:01","Networks":{"bridge":{"IPPrefixLen":16}},"GlobalIPv6Address":"fd77::1","GlobalIPv6PrefixLen":64},"Size":12345678901234567890}"#;
         let exec = |inside: &str| format!(r#"{{"ID":"e","ExitCode":null,"Container":{inside}}}"#);
         for (inspected, sent, expected) in [
-            (Inspected::Container, WHOLE.to_owned(), expected.to_owned()),
-            (Inspected::Exec, exec(WHOLE), exec(expected)),
+            (
+                InspectTarget::Container,
+                WHOLE.to_owned(),
+                expected.to_owned(),
+            ),
+            (InspectTarget::Exec, exec(WHOLE), exec(expected)),
         ] {
-            let response = Object::parse(sent.as_bytes()).unwrap().unwrap();
+            let response = RawJsonObject::parse(sent.as_bytes()).unwrap().unwrap();
             assert_eq!(
                 inspected.process(&response).unwrap(),
                 Some(("abc".to_owned(), 4711))
@@ -121,8 +128,15 @@ mod tests {
             let got = inspected.rewrite(response, &address()).unwrap().unwrap();
             assert_eq!(serde_json::to_string(&got).unwrap(), expected);
         }
-        let exec = Object::parse(br#"{"ID":"e","Pid":7}"#).unwrap().unwrap();
-        assert_eq!(Inspected::Exec.process(&exec).unwrap(), None);
-        assert!(Inspected::Exec.rewrite(exec, &address()).unwrap().is_none());
+        let exec = RawJsonObject::parse(br#"{"ID":"e","Pid":7}"#)
+            .unwrap()
+            .unwrap();
+        assert_eq!(InspectTarget::Exec.process(&exec).unwrap(), None);
+        assert!(
+            InspectTarget::Exec
+                .rewrite(exec, &address())
+                .unwrap()
+                .is_none()
+        );
     }
 }

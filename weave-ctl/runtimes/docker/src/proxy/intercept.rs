@@ -1,5 +1,6 @@
-//! Interception of requests in the Docker API proxy: passes the bodies of create, start and exec requests through their
-//! rewriting modules, and adds the container's weave address to inspect responses (control.md 4.3).
+//! Interception of requests in the Docker API proxy: passes the bodies of create, start and exec
+//! requests through their rewriting modules, and adds the container's weave address to inspect
+//! responses (control.md 4.3).
 
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
@@ -9,12 +10,12 @@ use weave_api_types::Notice;
 use weave_linux::problems;
 
 use super::body::{AnyBody, full_body, set_length};
-use super::create::{self, Image};
-use super::inspect::Inspected;
-use super::object::Object;
-use super::route::{Route, parameter};
+use super::create::{self, ImageDefaults};
+use super::inspect::InspectTarget;
+use super::object::RawJsonObject;
+use super::route::{DockerApiRoute, parameter};
 use super::upstream::has_content_type;
-use super::{Failure, Proxy, Settings, exec, start};
+use super::{Proxy, ProxyFailure, RewriteSettings, exec, start};
 use crate::client::MAX_RESPONSE;
 use crate::http::read_body;
 use crate::lifecycle::PendingStart;
@@ -29,7 +30,7 @@ pub(super) enum AfterResponse {
     /// Wait until the container is attached.
     WaitForAttachment(PendingStart),
     /// Fill in the address on the weave network.
-    FillInAddress(Inspected),
+    FillInAddress(InspectTarget),
     /// Add this warning for the user.
     Warn(String),
 }
@@ -42,22 +43,22 @@ impl Proxy {
     pub(super) async fn intercept(
         &self,
         request: Request<Incoming>,
-    ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
+    ) -> Result<(UpstreamRequest, AfterResponse), ProxyFailure> {
         let path = request.uri().path().to_owned();
-        match Route::from_path(&path) {
-            Route::Create => self.create(request).await,
-            Route::Start(id) => self.start(request, id).await,
-            Route::ExecCreate(id) => {
+        match DockerApiRoute::from_path(&path) {
+            DockerApiRoute::Create => self.create(request).await,
+            DockerApiRoute::Start(id) => self.start(request, id).await,
+            DockerApiRoute::ExecCreate(id) => {
                 Ok((self.exec_create(request, id).await?, AfterResponse::Nothing))
             }
-            Route::Inspect(inspected) if self.settings.rewrite_inspect => {
+            DockerApiRoute::Inspect(inspected) if self.settings.rewrite_inspect => {
                 Ok((unchanged(request), AfterResponse::FillInAddress(inspected)))
             }
             _ => Ok((unchanged(request), AfterResponse::Nothing)),
         }
     }
 
-    async fn settings(&self) -> Settings {
+    async fn settings(&self) -> RewriteSettings {
         let mut settings = self.settings.clone();
         if let Some(dns) = &mut settings.dns {
             dns.address = (self.nameserver)().await;
@@ -68,14 +69,14 @@ impl Proxy {
     async fn create(
         &self,
         request: Request<Incoming>,
-    ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
+    ) -> Result<(UpstreamRequest, AfterResponse), ProxyFailure> {
         let name = parameter(request.uri().query().unwrap_or_default(), "name").unwrap_or_default();
 
         let mut passed_over = None;
         let ready = rewrite_body(request, async |body| {
             if create::is_sandbox_on_bridge(&body)? {
                 if self.docker.has_weave_driver(network::NAME).await != Some(true) {
-                    return Err(Failure::Unconfined("Docker lacks the network weave"));
+                    return Err(ProxyFailure::Unconfined("Docker lacks the network weave"));
                 }
                 return create::move_to_weave(body).map(Some);
             }
@@ -83,7 +84,9 @@ impl Proxy {
             if let Some(network) = create::other_network_of_sandbox(&body)?
                 && self.docker.has_weave_driver(&network).await != Some(true)
             {
-                return Err(Failure::Unconfined("its network is not one of weave's"));
+                return Err(ProxyFailure::Unconfined(
+                    "its network is not one of weave's",
+                ));
             }
 
             if create::skip_reason(&body, self.settings.default_ipalloc)?.is_some() {
@@ -118,11 +121,13 @@ impl Proxy {
         Ok((ready, AfterResponse::Warn(text)))
     }
 
-    /// Returns the image that a request names. If the image is missing and containers are attached on request only,
-    /// returns an empty image, which leaves it to Docker to report the error.
-    async fn image_of(&self, request: &Object) -> Result<Image, Failure> {
+    /// Returns the image that a request names. If the image is missing and containers are attached
+    /// on request only, returns an empty image, which leaves it to Docker to report the error.
+    async fn image_of(&self, request: &RawJsonObject) -> Result<ImageDefaults, ProxyFailure> {
         match self.docker.image(&request.text("Image")?).await {
-            Err(Failure::NoImage(_)) if !self.settings.default_ipalloc => Ok(Image::default()),
+            Err(ProxyFailure::NoImage(_)) if !self.settings.default_ipalloc => {
+                Ok(ImageDefaults::default())
+            }
             found => found,
         }
     }
@@ -131,7 +136,7 @@ impl Proxy {
         &self,
         request: Request<Incoming>,
         id: &str,
-    ) -> Result<UpstreamRequest, Failure> {
+    ) -> Result<UpstreamRequest, ProxyFailure> {
         let container = self.docker.container(id).await?;
         let requested = container.requested_addresses(self.settings.default_ipalloc);
         if !container.has_wait_mount || requested.is_err() {
@@ -145,7 +150,7 @@ impl Proxy {
         &self,
         request: Request<Incoming>,
         id: &str,
-    ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
+    ) -> Result<(UpstreamRequest, AfterResponse), ProxyFailure> {
         let container = self.docker.container(id).await?;
         if !container.uses_wait_program() {
             return Ok((unchanged(request), AfterResponse::Nothing));
@@ -172,14 +177,15 @@ impl Proxy {
         Ok((ready, AfterResponse::WaitForAttachment(start)))
     }
 
-    /// Fills the address on the weave network into a response. Without an address, the response stays as it is.
-    /// `disconnected` completes when the client disconnects, and ends the wait for a pending attachment.
+    /// Fills the address on the weave network into a response. Without an address, the response
+    /// stays as it is. `disconnected` completes when the client disconnects, and ends the wait for
+    /// a pending attachment.
     pub(super) async fn with_address(
         &self,
-        inspected: Inspected,
+        inspected: InspectTarget,
         response: Response<Incoming>,
         disconnected: impl Future<Output = ()>,
-    ) -> Result<Response<AnyBody>, Failure> {
+    ) -> Result<Response<AnyBody>, ProxyFailure> {
         let (mut head, body) = response.into_parts();
         let body = read_body(body, MAX_RESPONSE).await?;
 
@@ -196,11 +202,11 @@ impl Proxy {
 
     async fn fill_in_address(
         &self,
-        inspected: Inspected,
+        inspected: InspectTarget,
         body: &[u8],
         disconnected: impl Future<Output = ()>,
-    ) -> Result<Option<Vec<u8>>, Failure> {
-        let Some(response) = Object::parse(body)? else {
+    ) -> Result<Option<Vec<u8>>, ProxyFailure> {
+        let Some(response) = RawJsonObject::parse(body)? else {
             return Ok(None);
         };
         let Some((id, pid @ 1..)) = inspected.process(&response)? else {
@@ -224,11 +230,11 @@ impl Proxy {
 pub(super) async fn with_warning(
     response: Response<Incoming>,
     text: String,
-) -> Result<Response<AnyBody>, Failure> {
+) -> Result<Response<AnyBody>, ProxyFailure> {
     let (mut head, body) = response.into_parts();
     let mut body = read_body(body, MAX_RESPONSE).await?;
 
-    if let Some(mut created) = Object::parse(&body)? {
+    if let Some(mut created) = RawJsonObject::parse(&body)? {
         created.set(
             "Warnings",
             &[created.texts("Warnings")?, vec![text]].concat(),
@@ -255,16 +261,16 @@ fn unchanged(request: Request<Incoming>) -> UpstreamRequest {
     request.map(BodyExt::boxed_unsync)
 }
 
-/// Changes the JSON body of a request. A body that is not a JSON object is forwarded unchanged, so that Docker reports
-/// the error.
+/// Changes the JSON body of a request. A body that is not a JSON object is forwarded unchanged, so
+/// that Docker reports the error.
 async fn rewrite_body(
     request: Request<Incoming>,
-    change: impl AsyncFnOnce(Object) -> Result<Option<Object>, Failure>,
-) -> Result<UpstreamRequest, Failure> {
+    change: impl AsyncFnOnce(RawJsonObject) -> Result<Option<RawJsonObject>, ProxyFailure>,
+) -> Result<UpstreamRequest, ProxyFailure> {
     let (mut head, body) = request.into_parts();
     let mut body = read_body(body, REQUEST_LIMIT).await?;
 
-    if let Ok(Some(object)) = Object::parse(&body)
+    if let Ok(Some(object)) = RawJsonObject::parse(&body)
         && let Some(changed) = change(object).await?
     {
         body = serde_json::to_vec(&changed)?.into();

@@ -1,6 +1,8 @@
-//! Listening sockets of the Docker API proxy (control.md 4.2). Their files are removed when the proxy ends.
+//! Listening sockets of the Docker API proxy (control.md 4.2). Their files are removed when the
+//! proxy ends.
 //!
-//! `ProxyListeners` opens TCP and Unix sockets, or takes over those of the service manager. All Unix addresses share one socket, to which the other paths are symbolic links.
+//! `ProxyListeners` opens TCP and Unix sockets, or takes over those of the service manager. All
+//! Unix addresses share one socket, to which the other paths are symbolic links.
 
 use std::fs;
 use std::io;
@@ -11,12 +13,12 @@ use std::path::{Path, PathBuf};
 
 use socket2::Socket;
 use tokio::net::{TcpListener, UnixListener};
-use weave_sockets::{Claim, Key};
+use weave_sockets::{SocketClaim, SocketKey};
 use weave_types::stream::Stream;
-use weave_types::unix_socket::{self, Access};
+use weave_types::unix_socket::{self, SocketAccess};
 
 use super::listen_address::ListenAddress;
-use crate::engine::Engine;
+use crate::engine::EngineAddress;
 
 /// Mode of the socket if Docker's own socket is not there to copy the mode from.
 const SOCKET_MODE: u32 = 0o660;
@@ -72,7 +74,7 @@ impl InheritedSocket {
 
 /// Listening socket.
 #[derive(Debug)]
-pub(super) enum Listener {
+pub(super) enum ProxyListener {
     Tcp(TcpListener),
     Unix(UnixListener),
 }
@@ -80,10 +82,10 @@ pub(super) enum Listener {
 /// All listening sockets. Dropping them removes the files that the proxy has created.
 #[derive(Debug, Default)]
 pub struct ProxyListeners {
-    pub(super) listeners: Vec<Listener>,
+    pub(super) listeners: Vec<ProxyListener>,
     /// Addresses for clients, in the form of `DOCKER_HOST`.
     pub addresses: Vec<String>,
-    claims: Vec<Claim>,
+    claims: Vec<SocketClaim>,
     links: Vec<CreatedLink>,
 }
 
@@ -103,7 +105,7 @@ impl Drop for CreatedLink {
     }
 }
 
-impl Listener {
+impl ProxyListener {
     /// Accepts a connection.
     pub(super) async fn accept(&self) -> io::Result<Box<dyn Stream>> {
         match self {
@@ -118,9 +120,9 @@ impl Listener {
 }
 
 impl ProxyListeners {
-    /// Listens on all addresses. All Unix addresses share one socket in `run_dir`, which gets the owner and mode of
-    /// Docker's socket; the other paths become symbolic links to it. `inherited` are the sockets of the service
-    /// manager.
+    /// Listens on all addresses. All Unix addresses share one socket in `run_dir`, which gets the
+    /// owner and mode of Docker's socket; the other paths become symbolic links to it. `inherited`
+    /// are the sockets of the service manager.
     ///
     /// # Errors
     /// The first address that fails.
@@ -128,7 +130,7 @@ impl ProxyListeners {
         addresses: &[(String, ListenAddress)],
         mut inherited: Vec<InheritedSocket>,
         run_dir: &Path,
-        docker: &Engine,
+        docker: &EngineAddress,
     ) -> Result<Self, ListenError> {
         let mut listening = Self::default();
         let mut unix = Vec::new();
@@ -184,7 +186,7 @@ impl ProxyListeners {
         self.claims.push(claim);
         self.addresses
             .push(format!("tcp://{}", listener.local_addr()?));
-        self.listeners.push(Listener::Tcp(listener));
+        self.listeners.push(ProxyListener::Tcp(listener));
 
         Ok(())
     }
@@ -213,11 +215,11 @@ impl ProxyListeners {
 
             let listener = if let Some(address) = address.as_socket() {
                 self.addresses.push(format!("tcp://{address}"));
-                Listener::Tcp(TcpListener::from_std(socket.into())?)
+                ProxyListener::Tcp(TcpListener::from_std(socket.into())?)
             } else {
                 let path = address.as_pathname().unwrap_or(Path::new(""));
                 self.addresses.push(format!("unix://{}", path.display()));
-                Listener::Unix(UnixListener::from_std(socket.into())?)
+                ProxyListener::Unix(UnixListener::from_std(socket.into())?)
             };
             self.listeners.push(listener);
         }
@@ -225,8 +227,8 @@ impl ProxyListeners {
         Ok(())
     }
 
-    fn unix(&mut self, path: &Path, access: Access) -> io::Result<()> {
-        let (listener, claim) = weave_sockets::open(Key::Unix(path.to_owned()), || {
+    fn unix(&mut self, path: &Path, access: SocketAccess) -> io::Result<()> {
+        let (listener, claim) = weave_sockets::open(SocketKey::Unix(path.to_owned()), || {
             remove_stale(path)?;
             unix_socket::listen(path, access)
         })?;
@@ -237,19 +239,19 @@ impl ProxyListeners {
         fs::set_permissions(path, fs::Permissions::from_mode(access.mode))?;
 
         self.listeners
-            .push(Listener::Unix(UnixListener::from_std(listener)?));
+            .push(ProxyListener::Unix(UnixListener::from_std(listener)?));
         Ok(())
     }
 }
 
 /// Owner and mode of Docker's own socket, so that the same users may use the proxy.
-fn access_like(docker: &Engine) -> Access {
+fn access_like(docker: &EngineAddress) -> SocketAccess {
     let found = match docker {
-        Engine::Unix(path) => fs::metadata(path).ok(),
-        Engine::Tcp(_) => None,
+        EngineAddress::Unix(path) => fs::metadata(path).ok(),
+        EngineAddress::Tcp(_) => None,
     };
 
-    Access {
+    SocketAccess {
         user: Some(found.as_ref().map_or(0, MetadataExt::uid)),
         group: Some(found.as_ref().map_or(0, MetadataExt::gid)),
         mode: found.map_or(SOCKET_MODE, |meta| meta.permissions().mode() & 0o777),
@@ -274,8 +276,13 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     unix_socket::remove_stale(path)
 }
 
-fn link(path: &Path, socket: &Path, access: Access, docker: &Engine) -> io::Result<CreatedLink> {
-    if matches!(docker, Engine::Unix(docker) if same_file(docker, path)) {
+fn link(
+    path: &Path,
+    socket: &Path,
+    access: SocketAccess,
+    docker: &EngineAddress,
+) -> io::Result<CreatedLink> {
+    if matches!(docker, EngineAddress::Unix(docker) if same_file(docker, path)) {
         let why = "Docker itself listens there";
         return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
     }
@@ -313,7 +320,7 @@ mod tests {
         let docker = dir.path().join("docker.sock");
         let _docker = UnixListener::bind(&docker).unwrap();
         fs::set_permissions(&docker, Permissions::from_mode(0o640)).unwrap();
-        let engine = Engine::Unix(docker.clone());
+        let engine = EngineAddress::Unix(docker.clone());
         let (link, socket) = (dir.path().join("other.sock"), run.join("weave.sock"));
         fs::write(&link, "").unwrap();
         let requested = parse_all(&[
@@ -372,7 +379,7 @@ mod tests {
     #[ignore = "needs root"]
     async fn a_file_that_replaced_the_socket_stays() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = Engine::Unix(dir.path().join("none"));
+        let engine = EngineAddress::Unix(dir.path().join("none"));
         let socket = dir.path().join("weave.sock");
         let requested = parse_all(&[socket.to_str().unwrap()]);
         let listening = ProxyListeners::bind(&requested, Vec::new(), dir.path(), &engine)
@@ -407,7 +414,7 @@ mod tests {
             format!("unix://{}", path.display()),
             format!("tcp://{address}"),
         );
-        let engine = Engine::Tcp(String::new());
+        let engine = EngineAddress::Tcp(String::new());
         for (address, addresses) in [
             ("fd://", vec![a.clone(), b.clone()]),
             ("fd://docker", vec![a]),

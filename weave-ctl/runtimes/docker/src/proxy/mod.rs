@@ -1,7 +1,9 @@
-//! Proxy for Docker's API (control.md 4.2 to 4.8), which attaches the containers that are started through it.
+//! Proxy for Docker's API (control.md 4.2 to 4.8), which attaches the containers that are started
+//! through it.
 //!
-//! `serve` accepts connections, `forward` passes requests to Docker, and `intercept` selects those to be changed. The
-//! changes are pure functions in `create`, `start`, `exec`, `inspect`, `hostname` and `rules`.
+//! `serve` accepts connections, `forward` passes requests to Docker, and `intercept` selects those
+//! to be changed. The changes are pure functions in `create`, `start`, `exec`, `inspect`,
+//! `hostname` and `rules`.
 //!
 //! # Design
 //!
@@ -11,18 +13,18 @@
 //!                   intercept: create, start, restart, exec; inspect on the way back
 //! ```
 //!
-//! The proxy forwards request and response bodies piece by piece, without storing them. Only the few that it changes
-//! are read completely, as objects of raw JSON values (`proxy/object.rs`), so that everything else remains identical
-//! byte by byte.
+//! The proxy forwards request and response bodies piece by piece, without storing them. Only the
+//! few that it changes are read completely, as objects of raw JSON values (`proxy/object.rs`), so
+//! that everything else remains identical byte by byte.
 //!
-//! - **Streams.** If Docker answers with a stream (status 101, or the older raw stream without an upgrade), the proxy
-//!   takes the connection over from hyper, with the data that hyper has already read, and copies both directions
-//!   until both have ended.
-//! - **Disconnected clients.** During a response the proxy reads ahead to notice when the client closes the
-//!   connection (`proxy/shared.rs`). It then closes its connection to Docker, after the whole request was written, so
-//!   that Docker cancels the operation.
-//! - **Starting containers.** The proxy announces a container to the tracker of containers before it asks Docker
-//!   to start it, and answers the client after the container is attached.
+//! - **Streams.** If Docker answers with a stream (status 101, or the older raw stream without an
+//!   upgrade), the proxy takes the connection over from hyper, with the data that hyper has already
+//!   read, and copies both directions until both have ended.
+//! - **Disconnected clients.** During a response the proxy reads ahead to notice when the client
+//!   closes the connection (`proxy/shared.rs`). It then closes its connection to Docker, after the
+//!   whole request was written, so that Docker cancels the operation.
+//! - **Starting containers.** The proxy announces a container to the tracker of containers before
+//!   it asks Docker to start it, and answers the client after the container is attached.
 
 mod body;
 mod create;
@@ -55,14 +57,14 @@ pub use inspect::ContainerAddress;
 pub use listen::{InheritedSocket, ListenError, ProxyListeners};
 pub use listen_address::{InvalidListenAddress, ListenAddress};
 
-use super::engine::Engine;
+use super::engine::EngineAddress;
 use super::http::TransportError;
 use super::lifecycle::LifecycleHandle;
 use super::wait_directories::WaitDirectories;
 
 /// Settings for the changes to containers.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct RewriteSettings {
     /// True if containers without `WEAVE_CIDR` are attached too.
     pub default_ipalloc: bool,
     /// True if containers get a multicast route.
@@ -71,14 +73,14 @@ pub struct Settings {
     pub dns: Option<DnsSettings>,
     /// Rules for host names.
     pub hostname: HostnameRules,
-    /// Host directories with the wait helper, the program that delays a container's command until the container is
-    /// attached.
+    /// Host directories with the wait helper, the program that delays a container's command until
+    /// the container is attached.
     pub directories: WaitDirectories,
     /// True if inspections show the address on the weave network instead of Docker's.
     pub rewrite_inspect: bool,
 }
 
-impl Settings {
+impl RewriteSettings {
     /// Returns the host directory to be mounted into attached containers.
     fn directory(&self) -> &Path {
         if self.multicast {
@@ -89,7 +91,8 @@ impl Settings {
     }
 }
 
-/// Finds the first address on the weave network of a container, given the process ID of its main process.
+/// Finds the first address on the weave network of a container, given the process ID of its main
+/// process.
 pub(crate) type FindAddress =
     Box<dyn Fn(u32) -> BoxFuture<'static, Option<ContainerAddress>> + Send + Sync>;
 
@@ -99,9 +102,9 @@ pub(crate) type Nameserver = Box<dyn Fn() -> BoxFuture<'static, Option<IpAddr>> 
 /// Proxy for the Docker API.
 pub struct Proxy {
     /// Address of the Docker engine.
-    pub docker: Engine,
+    pub docker: EngineAddress,
     /// Settings for the changes to containers, without the address of WeaveDNS.
-    pub settings: Settings,
+    pub settings: RewriteSettings,
     /// Source of the address of WeaveDNS.
     pub nameserver: Nameserver,
     /// Attachments that clients wait for.
@@ -112,7 +115,7 @@ pub struct Proxy {
 
 /// Reason why the proxy answers a request itself; the text is for the client.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum ProxyFailure {
     #[error("No such container: {0}")]
     NoContainer(String),
     #[error("No such image: {0}")]
@@ -148,7 +151,7 @@ pub(crate) enum Failure {
     Other(String),
 }
 
-impl From<TransportError> for Failure {
+impl From<TransportError> for ProxyFailure {
     fn from(error: TransportError) -> Self {
         match error {
             TransportError::Connect(why) => Self::Connect(why),
@@ -161,7 +164,7 @@ impl From<TransportError> for Failure {
     }
 }
 
-impl Failure {
+impl ProxyFailure {
     fn status(&self) -> StatusCode {
         match self {
             Self::NoContainer(_) | Self::NoImage(_) => StatusCode::NOT_FOUND,

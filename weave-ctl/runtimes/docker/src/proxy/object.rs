@@ -1,4 +1,5 @@
-//! JSON object that preserves unchanged parts byte for byte: large numbers, unknown fields and the order of keys.
+//! JSON object that preserves unchanged parts byte for byte: large numbers, unknown fields and the
+//! order of keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +12,7 @@ use crate::inspect::StringOrList;
 
 /// JSON object. As in Docker, keys match in any letter case, and the last of equal keys counts.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Object(Vec<(String, Box<RawValue>)>);
+pub(crate) struct RawJsonObject(Vec<(String, Box<RawValue>)>);
 
 /// Field with an unexpected type.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -22,8 +23,9 @@ pub(crate) struct WrongType {
     got: &'static str,
 }
 
-impl Object {
-    /// Parses the first JSON value; like Docker, ignores the rest. Returns `None` if the value is not an object.
+impl RawJsonObject {
+    /// Parses the first JSON value; like Docker, ignores the rest. Returns `None` if the value is
+    /// not an object.
     ///
     /// # Errors
     /// Fails if the bytes do not start with a JSON value.
@@ -117,7 +119,8 @@ impl Object {
         Ok(self.read(key, "array of strings")?.unwrap_or_default())
     }
 
-    /// Returns a string or list of strings as a list. A missing or empty string gives an empty list.
+    /// Returns a string or list of strings as a list. A missing or empty string gives an empty
+    /// list.
     pub(crate) fn one_or_more(&self, key: &str) -> Result<Vec<String>, WrongType> {
         let found: Option<StringOrList> = self.read(key, "string or array of strings")?;
 
@@ -153,23 +156,23 @@ fn kind(value: &RawValue) -> &'static str {
     }
 }
 
-impl<'de> Deserialize<'de> for Object {
+impl<'de> Deserialize<'de> for RawJsonObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Entries;
 
         impl<'de> Visitor<'de> for Entries {
-            type Value = Object;
+            type Value = RawJsonObject;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Object, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RawJsonObject, A::Error> {
                 let mut entries = Vec::new();
                 while let Some(entry) = map.next_entry()? {
                     entries.push(entry);
                 }
-                Ok(Object(entries))
+                Ok(RawJsonObject(entries))
             }
         }
 
@@ -177,7 +180,7 @@ impl<'de> Deserialize<'de> for Object {
     }
 }
 
-impl Serialize for Object {
+impl Serialize for RawJsonObject {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(key, value)| (key, value)))
     }
@@ -191,7 +194,7 @@ mod tests {
     #[test]
     fn unchanged_parts_are_preserved() {
         let text = r#"{"z":12345678901234567890123,"a":{ "x" : 1.50e3},"m":null,"s":"\u003c","a2":[1, 2]}"#;
-        let mut object = Object::parse(text.as_bytes()).unwrap().unwrap();
+        let mut object = RawJsonObject::parse(text.as_bytes()).unwrap().unwrap();
         assert_eq!(serde_json::to_string(&object).unwrap(), text);
         object.set("M", &["x"]).unwrap();
         object.set("new", &7).unwrap();
@@ -205,7 +208,7 @@ mod tests {
     fn values_are_read_by_type() {
         let text =
             r#"{"n":1,"t":"x","l":["a","b"],"o":{"k":"v"},"e":"","z":null,"T":"y","b":true}"#;
-        let object = Object::parse(text.as_bytes()).unwrap().unwrap();
+        let object = RawJsonObject::parse(text.as_bytes()).unwrap().unwrap();
         assert_eq!(
             object.text("t").unwrap(),
             "y",
@@ -251,11 +254,16 @@ mod tests {
     fn only_objects_are_parsed() {
         for text in ["", " ", "null", "[]", "7", "\"x\""] {
             assert!(
-                Object::parse(text.as_bytes()).unwrap().is_none(),
+                RawJsonObject::parse(text.as_bytes()).unwrap().is_none(),
                 "{text:?}"
             );
         }
-        assert!(Object::parse(b"{").is_err() && Object::parse(b"hello").is_err());
-        assert!(Object::parse(b"{} and more").unwrap().unwrap().is_empty());
+        assert!(RawJsonObject::parse(b"{").is_err() && RawJsonObject::parse(b"hello").is_err());
+        assert!(
+            RawJsonObject::parse(b"{} and more")
+                .unwrap()
+                .unwrap()
+                .is_empty()
+        );
     }
 }

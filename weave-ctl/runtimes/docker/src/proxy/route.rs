@@ -1,20 +1,20 @@
 //! Recognises the requests that the Docker API proxy may change (control.md 4.3).
 
-use super::inspect::Inspected;
+use super::inspect::InspectTarget;
 
 /// Kind of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Route<'a> {
+pub(super) enum DockerApiRoute<'a> {
     Create,
     /// Start or restart of the container with this ID.
     Start(&'a str),
-    Inspect(Inspected),
+    Inspect(InspectTarget),
     /// Command to be executed in the container with this ID.
     ExecCreate(&'a str),
     Other,
 }
 
-impl<'a> Route<'a> {
+impl<'a> DockerApiRoute<'a> {
     /// Classifies a request by its path, with or without an API version.
     pub(super) fn from_path(path: &'a str) -> Self {
         let mut parts = path
@@ -34,10 +34,10 @@ impl<'a> Route<'a> {
                 None,
             ] => Self::Start(id),
             [Some("containers"), Some(_), Some("json"), None] => {
-                Self::Inspect(Inspected::Container)
+                Self::Inspect(InspectTarget::Container)
             }
             [Some("containers"), Some(id), Some("exec"), None] => Self::ExecCreate(id),
-            [Some("exec"), Some(_), Some("json"), None] => Self::Inspect(Inspected::Exec),
+            [Some("exec"), Some(_), Some("json"), None] => Self::Inspect(InspectTarget::Exec),
             _ => Self::Other,
         }
     }
@@ -64,28 +64,34 @@ mod tests {
     #[test]
     fn paths_are_classified() {
         for (path, route) in [
-            ("/containers/create", Route::Create),
-            ("/v1.41/containers/create", Route::Create),
-            ("/containers/abc/start", Route::Start("abc")),
-            ("/v1.12/containers/a.b/restart", Route::Start("a.b")),
+            ("/containers/create", DockerApiRoute::Create),
+            ("/v1.41/containers/create", DockerApiRoute::Create),
+            ("/containers/abc/start", DockerApiRoute::Start("abc")),
+            (
+                "/v1.12/containers/a.b/restart",
+                DockerApiRoute::Start("a.b"),
+            ),
             (
                 "/v1.41/containers/abc/json",
-                Route::Inspect(Inspected::Container),
+                DockerApiRoute::Inspect(InspectTarget::Container),
             ),
-            ("/containers/abc/exec", Route::ExecCreate("abc")),
-            ("/v1.41/exec/abc/json", Route::Inspect(Inspected::Exec)),
-            ("/exec/abc/start", Route::Other),
-            ("/containers/json", Route::Other),
-            ("/containers/abc/start/x", Route::Other),
-            ("/v1.41/v1.41/containers/create", Route::Other),
-            ("/x1.41/containers/create", Route::Other),
-            ("/v/containers/create", Route::Other),
-            ("/containers/create/", Route::Other),
-            ("//containers/create", Route::Other),
-            ("/", Route::Other),
-            ("*", Route::Other),
+            ("/containers/abc/exec", DockerApiRoute::ExecCreate("abc")),
+            (
+                "/v1.41/exec/abc/json",
+                DockerApiRoute::Inspect(InspectTarget::Exec),
+            ),
+            ("/exec/abc/start", DockerApiRoute::Other),
+            ("/containers/json", DockerApiRoute::Other),
+            ("/containers/abc/start/x", DockerApiRoute::Other),
+            ("/v1.41/v1.41/containers/create", DockerApiRoute::Other),
+            ("/x1.41/containers/create", DockerApiRoute::Other),
+            ("/v/containers/create", DockerApiRoute::Other),
+            ("/containers/create/", DockerApiRoute::Other),
+            ("//containers/create", DockerApiRoute::Other),
+            ("/", DockerApiRoute::Other),
+            ("*", DockerApiRoute::Other),
         ] {
-            assert_eq!(Route::from_path(path), route, "{path}");
+            assert_eq!(DockerApiRoute::from_path(path), route, "{path}");
         }
     }
 

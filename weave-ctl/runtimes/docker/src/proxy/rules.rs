@@ -1,4 +1,5 @@
-//! Decides from `WEAVE_CIDR` whether a container is attached, and with which addresses (control.md 4.3, cli.md 3.2).
+//! Decides from `WEAVE_CIDR` whether a container is attached, and with which addresses (control.md
+//! 4.3, cli.md 3.2).
 
 use weave_endpoints::{InvalidRequest, Wanted};
 use weave_types::address::Cidr;
@@ -64,8 +65,8 @@ pub(super) fn is_attachable(network_mode: &str) -> bool {
     matches!(network_mode, "" | "none" | "default" | "bridge")
 }
 
-/// Returns the addresses that a container requests. `default_ipalloc` is true if containers without `WEAVE_CIDR` get an
-/// address as well.
+/// Returns the addresses that a container requests. `default_ipalloc` is true if containers without
+/// `WEAVE_CIDR` get an address as well.
 ///
 /// # Errors
 /// The reason why the container is not attached.

@@ -16,20 +16,21 @@ use tokio_rustls::TlsAcceptor;
 use weave_types::stream::Stream;
 
 use super::Proxy;
-use super::forward::Client;
-use super::listen::{Listener, ProxyListeners};
+use super::forward::ProxyClient;
+use super::listen::{ProxyListener, ProxyListeners};
 use super::shared::SharedStream;
 
 /// Time limit for a TLS handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(30);
 /// Time limit for pending requests after the stop signal.
 const GRACE: Duration = Duration::from_secs(1);
-/// Pause after a failed accept, which prevents a busy loop when the process is out of file descriptors.
+/// Pause after a failed accept, which prevents a busy loop when the process is out of file
+/// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 impl Proxy {
-    /// Serves until `stop` completes, then waits up to a second for pending requests. TCP connections use TLS if there
-    /// is an acceptor.
+    /// Serves until `stop` completes, then waits up to a second for pending requests. TCP
+    /// connections use TLS if there is an acceptor.
     pub async fn serve(
         self: Arc<Self>,
         mut listening: ProxyListeners,
@@ -58,13 +59,13 @@ impl Proxy {
 
 async fn accept_loop(
     proxy: Arc<Proxy>,
-    listener: Listener,
+    listener: ProxyListener,
     tls: Option<TlsAcceptor>,
     stopped: watch::Receiver<()>,
 ) {
     let tls = match listener {
-        Listener::Tcp(_) => tls,
-        Listener::Unix(_) => None,
+        ProxyListener::Tcp(_) => tls,
+        ProxyListener::Unix(_) => None,
     };
 
     let mut connections = JoinSet::new();
@@ -120,7 +121,7 @@ async fn serve_http(
     mut stopped: watch::Receiver<()>,
 ) -> io::Result<()> {
     let (hijacks, mut hijacked) = mpsc::channel(1);
-    let client = Client {
+    let client = ProxyClient {
         stream: stream.clone(),
         hijacks,
     };

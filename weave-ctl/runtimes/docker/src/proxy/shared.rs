@@ -1,5 +1,6 @@
-//! Byte stream shared by hyper and the Docker API proxy. While hyper waits for a response, the proxy can detect that
-//! the other side has stopped sending; after hyper is done, the proxy continues with the same stream.
+//! Byte stream shared by hyper and the Docker API proxy. While hyper waits for a response, the
+//! proxy can detect that the other side has stopped sending; after hyper is done, the proxy
+//! continues with the same stream.
 
 use std::io;
 use std::pin::Pin;
@@ -16,9 +17,9 @@ const READ_AHEAD: usize = 4096;
 
 /// Shared byte stream. Only one task may read at a time.
 #[derive(Clone)]
-pub(super) struct SharedStream(Arc<Mutex<Inner>>);
+pub(super) struct SharedStream(Arc<Mutex<SharedStreamState>>);
 
-struct Inner {
+struct SharedStreamState {
     stream: Box<dyn Stream>,
     /// Data that was read ahead.
     ahead: Bytes,
@@ -28,7 +29,7 @@ struct Inner {
 
 impl SharedStream {
     pub(super) fn new(stream: Box<dyn Stream>) -> Self {
-        Self(Arc::new(Mutex::new(Inner {
+        Self(Arc::new(Mutex::new(SharedStreamState {
             stream,
             ahead: Bytes::new(),
             ended: false,
@@ -36,7 +37,7 @@ impl SharedStream {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, SharedStreamState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -55,7 +56,8 @@ impl SharedStream {
         self.lock().flushed = Some(notify);
     }
 
-    /// Waits until the other side has stopped sending and all its data was read. No other task may read meanwhile.
+    /// Waits until the other side has stopped sending and all its data was read. No other task may
+    /// read meanwhile.
     pub(super) async fn wait_for_end(&self) {
         std::future::poll_fn(|cx| self.lock().poll_ended(cx)).await;
     }
@@ -70,7 +72,7 @@ impl SharedStream {
     }
 }
 
-impl Inner {
+impl SharedStreamState {
     fn poll_ended(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.ended && self.ahead.is_empty() {
             let mut bytes = [0; READ_AHEAD];
@@ -81,7 +83,8 @@ impl Inner {
             self.ended = self.ahead.is_empty();
         }
 
-        // No waker is registered while data is buffered: the task that reads the data polls this function again.
+        // No waker is registered while data is buffered: the task that reads the data polls this
+        // function again.
         if self.ahead.is_empty() {
             Poll::Ready(())
         } else {

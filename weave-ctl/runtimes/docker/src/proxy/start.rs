@@ -1,19 +1,21 @@
-//! Rewrites the host configuration that old clients send when they start a container (control.md 4.3, "start"). No I/O.
+//! Rewrites the host configuration that old clients send when they start a container (control.md
+//! 4.3, "start"). No I/O.
 
 use super::create::mount_wait_directory;
 use super::hostname::{add_nameserver, search_domain};
-use super::object::Object;
+use super::object::RawJsonObject;
 use super::rules::is_attachable;
-use super::{Failure, Settings};
+use super::{ProxyFailure, RewriteSettings};
 
 const HOST_CONFIG: &str = "HostConfig";
 
-/// Returns the rewritten body, or `None` to forward it unchanged. `hostname` is the container's host name.
+/// Returns the rewritten body, or `None` to forward it unchanged. `hostname` is the container's
+/// host name.
 pub(crate) fn rewrite(
-    mut body: Object,
+    mut body: RawJsonObject,
     hostname: &str,
-    settings: &Settings,
-) -> Result<Option<Object>, Failure> {
+    settings: &RewriteSettings,
+) -> Result<Option<RawJsonObject>, ProxyFailure> {
     // The host configuration is either a field of the body or the body itself.
     let inside = body.object(HOST_CONFIG)?;
     let is_whole_body = inside.is_none();
@@ -25,7 +27,8 @@ pub(crate) fn rewrite(
 
     let mode = host_config.text("NetworkMode")?;
     if !is_attachable(&mode) {
-        // Containers on other networks are not attached, so they get the variant of the wait helper that does not wait.
+        // Containers on other networks are not attached, so they get the variant of the wait helper
+        // that does not wait.
         mount_wait_directory(&mut host_config, &settings.directories.noop)?;
     } else {
         mount_wait_directory(&mut host_config, settings.directory())?;
@@ -85,12 +88,14 @@ mod tests {
                 Some(r#"{"NetworkMode":"container:x","Binds":["/y:/z","/vols/w-noop:/w:ro"]}"#),
             ),
         ] {
-            let body = Object::parse(sent.as_bytes()).unwrap().unwrap();
+            let body = RawJsonObject::parse(sent.as_bytes()).unwrap().unwrap();
             let got = rewrite(body, hostname, &settings()).unwrap();
             let got = got.map(|body| serde_json::to_string(&body).unwrap());
             assert_eq!(got.as_deref(), expected, "{sent}");
         }
-        let body = Object::parse(br#"{"HostConfig":7}"#).unwrap().unwrap();
+        let body = RawJsonObject::parse(br#"{"HostConfig":7}"#)
+            .unwrap()
+            .unwrap();
         assert!(rewrite(body, "", &settings()).is_err());
     }
 }

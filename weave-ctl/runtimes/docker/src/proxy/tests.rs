@@ -9,15 +9,15 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use weave_containers::{Answer, Event};
+use weave_containers::{CallAnswer, TrackerEvent};
 
 use super::*;
 use crate::lifecycle::Inbox;
 
 /// Returns the settings of the examples in the specification.
-pub(super) fn settings() -> Settings {
+pub(super) fn settings() -> RewriteSettings {
     let directory = |name: &str| Path::new("/vols").join(name);
-    Settings {
+    RewriteSettings {
         default_ipalloc: true,
         multicast: true,
         dns: Some(DnsSettings {
@@ -51,7 +51,7 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let docker = Engine::Unix(directory.path().join("docker.sock"));
+        let docker = EngineAddress::Unix(directory.path().join("docker.sock"));
         let engine = UnixListener::bind(directory.path().join("docker.sock")).unwrap();
 
         let socket = directory.path().join("weave.sock");
@@ -70,7 +70,7 @@ impl Fixture {
         };
         let proxy = Arc::new(Proxy {
             docker,
-            settings: Settings {
+            settings: RewriteSettings {
                 dns: Some(DnsSettings {
                     address: None,
                     domain: "weave.local.".to_owned(),
@@ -99,7 +99,10 @@ impl Fixture {
 
     async fn expect_withdrawal(&mut self) {
         let event = self.inbox.recv().await.unwrap().event;
-        assert!(matches!(event, Event::CallWithdrawn { .. }), "{event:?}");
+        assert!(
+            matches!(event, TrackerEvent::CallWithdrawn { .. }),
+            "{event:?}"
+        );
     }
 
     async fn client(&self) -> UnixStream {
@@ -529,11 +532,14 @@ async fn response_to_a_start_waits_for_the_attachment() {
         // The daemon attaches the container after Docker's event.
         let (_, reply) = fixture.inbox.recv().await.unwrap().reply.unwrap();
         let confirmation = fixture.inbox.recv().await.unwrap().event;
-        assert!(matches!(confirmation, Event::ProxyStartConfirmed { .. }));
+        assert!(matches!(
+            confirmation,
+            TrackerEvent::ProxyStartConfirmed { .. }
+        ));
         assert!(futures_util::poll!(answered.as_mut()).is_pending());
         drop(answered);
 
-        reply.send(Answer::Attachment(result.clone())).unwrap();
+        reply.send(CallAnswer::Attachment(result.clone())).unwrap();
         fixture.expect_withdrawal().await;
         let head = read_head(&mut client).await;
         assert!(

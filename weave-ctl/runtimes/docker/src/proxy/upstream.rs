@@ -1,4 +1,5 @@
-//! Connections that carry forwarded requests, and the Docker API proxy's own requests to the Docker engine.
+//! Connections that carry forwarded requests, and the Docker API proxy's own requests to the Docker
+//! engine.
 
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::client::conn::http1::{Builder, SendRequest};
@@ -6,39 +7,40 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
-use super::Failure;
-use super::create::Image;
+use super::ProxyFailure;
+use super::create::ImageDefaults;
 use super::shared::SharedStream;
 use crate::client::{self, DockerError, check_status};
-use crate::engine::Engine;
+use crate::engine::EngineAddress;
 use crate::http::{ConnectionTask, exchange, handshake};
 use crate::image::ImageResponse;
 use crate::inspect::DockerContainer;
 
 /// HTTP connection to the Docker engine.
-pub(super) struct Upstream<B> {
+pub(super) struct UpstreamConnection<B> {
     pub(super) sender: SendRequest<B>,
     /// Byte stream below HTTP.
     pub(super) stream: SharedStream,
     pub(super) task: ConnectionTask,
 }
 
-impl Engine {
+impl EngineAddress {
     /// Opens a connection for one request, which keeps the letter case of header names.
-    pub(super) async fn open<B>(&self) -> Result<Upstream<B>, Failure>
+    pub(super) async fn open<B>(&self) -> Result<UpstreamConnection<B>, ProxyFailure>
     where
         B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>>
             + Send
             + 'static,
     {
         let connected = self.connect().await;
-        let stream = SharedStream::new(connected.map_err(|e| Failure::Connect(e.to_string()))?);
+        let stream =
+            SharedStream::new(connected.map_err(|e| ProxyFailure::Connect(e.to_string()))?);
 
         let mut http = Builder::new();
         http.preserve_header_case(true).title_case_headers(true);
         let (sender, task) = handshake(&http, stream.clone()).await?;
 
-        Ok(Upstream {
+        Ok(UpstreamConnection {
             sender,
             stream,
             task,
@@ -46,14 +48,18 @@ impl Engine {
     }
 
     /// Sends a GET request in the engine's newest API version. `missing` is the failure for status 404.
-    async fn get<T: DeserializeOwned>(&self, path: &str, missing: Failure) -> Result<T, Failure> {
+    async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        missing: ProxyFailure,
+    ) -> Result<T, ProxyFailure> {
         let request = client::json_request(Method::GET, path, None)?;
         let answer = async {
             let mut upstream = self.open().await?;
             match check_status(exchange(&mut upstream.sender, request).await?).await {
                 Ok(response) => Ok(client::parse(response).await?),
                 Err(DockerError::NotFound(_)) => Err(missing),
-                Err(DockerError::Refused(message)) => Err(Failure::Other(message)),
+                Err(DockerError::Refused(message)) => Err(ProxyFailure::Other(message)),
                 Err(DockerError::Unreachable(error)) => Err(error.into()),
             }
         };
@@ -62,16 +68,17 @@ impl Engine {
     }
 
     /// Inspects a container, given its name, ID or the beginning of its ID.
-    pub(super) async fn container(&self, id: &str) -> Result<DockerContainer, Failure> {
+    pub(super) async fn container(&self, id: &str) -> Result<DockerContainer, ProxyFailure> {
         let path = format!("/containers/{}/json", escape(id));
-        self.get(&path, Failure::NoContainer(id.to_owned())).await
+        self.get(&path, ProxyFailure::NoContainer(id.to_owned()))
+            .await
     }
 
     /// Returns whether a network has one of weave's drivers; `None` if Docker does not describe it.
     pub(super) async fn has_weave_driver(&self, name: &str) -> Option<bool> {
         let path = format!("/networks/{}", escape(name));
         let found: Result<serde_json::Value, _> =
-            self.get(&path, Failure::Other(String::new())).await;
+            self.get(&path, ProxyFailure::Other(String::new())).await;
         let network = found.ok()?;
 
         // A named network is a bridge with weave's IPAM driver.
@@ -84,10 +91,11 @@ impl Engine {
     }
 
     /// Inspects an image.
-    pub(super) async fn image(&self, name: &str) -> Result<Image, Failure> {
+    pub(super) async fn image(&self, name: &str) -> Result<ImageDefaults, ProxyFailure> {
         let path = format!("/images/{}/json", escape(name));
-        let found: ImageResponse<Image> =
-            self.get(&path, Failure::NoImage(name.to_owned())).await?;
+        let found: ImageResponse<ImageDefaults> = self
+            .get(&path, ProxyFailure::NoImage(name.to_owned()))
+            .await?;
         Ok(found.config.unwrap_or_default())
     }
 }

@@ -1,7 +1,8 @@
-//! Start and stop of all that the daemon does for Docker: the life cycle of its containers, the API proxy, and the network
-//! plugins.
+//! Start and stop of all that the daemon does for Docker: the life cycle of its containers, the API
+//! proxy, and the network plugins.
 //!
-//! The services are prepared first, which checks the options and leaves nothing to undo, and started once the node runs. Their status, which the report shows, is available in both phases.
+//! The services are prepared first, which checks the options and leaves nothing to undo, and
+//! started once the node runs. Their status, which the report shows, is available in both phases.
 
 mod inherited;
 mod plugin;
@@ -17,23 +18,23 @@ pub use plugin::{RESTART_SENTINEL, write_restart_sentinel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use weave_api_types::Report;
-use weave_containers::Event;
+use weave_containers::TrackerEvent;
 use weave_endpoints::Endpoints;
 use weave_types::paths::Paths;
 
 use crate::DockerError;
-use crate::lifecycle::{DockerHost, Follower, Lifecycle, LifecycleHandle};
+use crate::lifecycle::{DockerHost, EngineFollower, Lifecycle, LifecycleHandle};
 use crate::options::{PluginOptions, ProxyOptions, driver_name};
 use crate::plugin::container_dns::ContainerDns;
-use crate::plugin::driver::Containers;
-use crate::plugin::network::Keeper;
+use crate::plugin::driver::ContainerServices;
+use crate::plugin::network::WeaveNetworkKeeper;
 
 /// Time limit for the first reply of Docker.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Launch options that concern Docker.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct DockerSettings {
     /// Address of the Docker engine; empty if Docker is not used.
     pub api: String,
     /// Network plugins; `None` if they are disabled.
@@ -51,16 +52,16 @@ pub struct Settings {
 }
 
 /// Services that have passed all checks, but do not run yet.
-pub struct Prepared {
-    settings: Settings,
-    proxy: Option<proxy::Prepared>,
-    sockets: Vec<plugin::Socket>,
-    status: Status,
+pub struct PreparedDockerServices {
+    settings: DockerSettings,
+    proxy: Option<proxy::PreparedProxy>,
+    sockets: Vec<plugin::DriverSocket>,
+    status: DockerServiceStatus,
 }
 
 /// State of the services, for the report. Clones share it.
 #[derive(Clone, Default)]
-pub struct Status {
+pub struct DockerServiceStatus {
     /// Listen addresses of the proxy; `None` while it is not running.
     proxy: watch::Sender<Option<Vec<String>>>,
     plugin: watch::Sender<Option<weave_api_types::Plugin>>,
@@ -69,17 +70,18 @@ pub struct Status {
 }
 
 /// Running services.
-pub struct Running {
+pub struct RunningDockerServices {
     stop: watch::Sender<bool>,
     container_dns: ContainerDns,
     has_standby: bool,
     lifecycle: LifecycleHandle,
     follower: Option<JoinHandle<()>>,
     proxy: Option<JoinHandle<()>>,
-    plugin: Option<plugin::Running>,
+    plugin: Option<plugin::RunningPlugins>,
 }
 
-/// Checks that Docker answers within a time limit. A slow start of Docker is not a problem that `weave status` should show.
+/// Checks that Docker answers within a time limit. A slow start of Docker is not a problem that
+/// `weave status` should show.
 async fn check_docker(api: &str, limit: Duration) -> Result<(), DockerError> {
     let answer = tokio::time::timeout(limit, crate::plugin::network::check(api)).await;
     answer.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned())))
@@ -100,12 +102,12 @@ async fn until(stop: impl Future<Output = ()>, work: impl Future<Output = ()>) {
     }
 }
 
-impl Prepared {
+impl PreparedDockerServices {
     /// Checks the options, and opens the proxy's listeners. Leaves nothing on the host to undo.
     ///
     /// # Errors
     /// If a service that the user has asked for cannot run.
-    pub async fn new(settings: Settings) -> anyhow::Result<Self> {
+    pub async fn new(settings: DockerSettings) -> anyhow::Result<Self> {
         let passed =
             inherited::passed().context("cannot read the sockets passed by the service manager")?;
         plugin::check(&settings).await?;
@@ -113,7 +115,7 @@ impl Prepared {
         Ok(Self {
             proxy: proxy::prepare(&settings, passed).await?,
             sockets: Vec::new(),
-            status: Status::default(),
+            status: DockerServiceStatus::default(),
             settings,
         })
     }
@@ -153,7 +155,7 @@ impl Prepared {
 
     /// Returns the state for the report.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> DockerServiceStatus {
         self.status.clone()
     }
 
@@ -164,8 +166,8 @@ impl Prepared {
     pub async fn start(
         self,
         endpoints: Endpoints,
-        dns: Option<weave_dns_server::server::Handle>,
-    ) -> anyhow::Result<Running> {
+        dns: Option<weave_dns_server::server::DnsServerHandle>,
+    ) -> anyhow::Result<RunningDockerServices> {
         let settings = &self.settings;
         let stop = watch::Sender::default();
 
@@ -186,7 +188,7 @@ impl Prepared {
         let cleanup = container_dns.clone().release_abandoned(endpoints.clone());
         tokio::spawn(until(stopped(&stop), cleanup));
 
-        let mut running = Running {
+        let mut running = RunningDockerServices {
             container_dns,
             has_standby: settings.standby,
             lifecycle: lifecycle.clone(),
@@ -211,7 +213,7 @@ impl Prepared {
         let (network_checked, first_check) = oneshot::channel();
         if follows_docker {
             let keeper = legacy.and_then(|options| network_keeper(settings, options, &endpoints));
-            let follower = Follower::new(Arc::clone(&host), lifecycle.clone());
+            let follower = EngineFollower::new(Arc::clone(&host), lifecycle.clone());
             running.follower = Some(tokio::spawn(follower.run(keeper, network_checked)));
         }
 
@@ -219,7 +221,7 @@ impl Prepared {
             let report = plugin::report(options, endpoints.settings());
             self.status.plugin.send_replace(Some(report));
 
-            let containers = Containers { host, lifecycle };
+            let containers = ContainerServices { host, lifecycle };
             let started = plugin::start(
                 settings,
                 options,
@@ -241,14 +243,14 @@ impl Prepared {
 
 /// Returns the keeper of the Docker network `weave`; `None` if that network is not to be created.
 fn network_keeper(
-    settings: &Settings,
+    settings: &DockerSettings,
     options: &PluginOptions,
     endpoints: &Endpoints,
-) -> Option<Keeper> {
+) -> Option<WeaveNetworkKeeper> {
     let subnet = endpoints.settings().default_subnet?;
     let driver = driver_name(Some(options.mesh_socket.as_deref()?));
 
-    Some(Keeper::new(
+    Some(WeaveNetworkKeeper::new(
         settings.api.clone(),
         driver,
         subnet,
@@ -256,7 +258,7 @@ fn network_keeper(
     ))
 }
 
-impl Status {
+impl DockerServiceStatus {
     /// Returns the listen addresses of the proxy; `None` while it is not running.
     #[must_use]
     pub fn proxy_addresses(&self) -> Option<Vec<String>> {
@@ -276,14 +278,14 @@ impl Status {
     }
 }
 
-impl Running {
+impl RunningDockerServices {
     /// Stops accepting requests, so that new ones wait for the next daemon.
     pub fn begin_stop(&self) {
         if !self.stop.send_replace(true) {
             self.container_dns.leave_guards();
         }
 
-        self.lifecycle.send(Event::Stopping);
+        self.lifecycle.send(TrackerEvent::Stopping);
         if let Some(follower) = &self.follower {
             follower.abort();
         }

@@ -1,6 +1,7 @@
 //! Docker network plugins: sockets and service (control.md 4.9, 4.10).
 //!
-//! `bind` opens one socket for each driver, and `start` serves them. It also spawns the background tasks that follow Docker's networks and work off the backlog of the standby process.
+//! `bind` opens one socket for each driver, and `start` serves them. It also spawns the background
+//! tasks that follow Docker's networks and work off the backlog of the standby process.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -15,14 +16,14 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_endpoints::Endpoints;
 use weave_http::{Listener, serve};
-use weave_sockets::{Claim, Key};
-use weave_types::unix_socket::{self, Access};
+use weave_sockets::{SocketClaim, SocketKey};
+use weave_types::unix_socket::{self, SocketAccess};
 
-use super::{DOCKER_TIMEOUT, Settings, check_docker, inherited, stopped, until};
+use super::{DOCKER_TIMEOUT, DockerSettings, check_docker, inherited, stopped, until};
 use crate::lifecycle::LifecycleHandle;
 use crate::options::{PluginOptions, driver_name};
-use crate::plugin::backlog::{Backlog, Restarter};
-use crate::plugin::driver::{Containers, Driver, DriverScope, Plugin};
+use crate::plugin::backlog::{Backlog, ContainerRestarter};
+use crate::plugin::driver::{ContainerServices, DriverScope, NetworkDriver, Plugin};
 use crate::plugin::record::PluginRecord;
 use crate::plugin::{network, server};
 
@@ -37,8 +38,8 @@ const BACKLOG_INTERVAL: Duration = Duration::from_secs(2);
 /// Permissions of the sockets: root and the group chosen by an administrator.
 const MODE: u32 = 0o660;
 
-/// Environment variable with the path of a file that the daemon creates once it has started. A managed plugin (v2)
-/// recognises a restart by this file.
+/// Environment variable with the path of a file that the daemon creates once it has started. A
+/// managed plugin (v2) recognises a restart by this file.
 pub const RESTART_SENTINEL: &str = "WEAVE_RESTART_SENTINEL";
 
 /// Creates the file named by [`RESTART_SENTINEL`].
@@ -52,21 +53,21 @@ pub fn write_restart_sentinel() {
 }
 
 /// Listening socket of a driver.
-pub(super) struct Socket {
+pub(super) struct DriverSocket {
     listener: UnixListener,
-    driver: Driver,
+    driver: NetworkDriver,
     path: PathBuf,
-    claim: Claim,
+    claim: SocketClaim,
 }
 
 /// Running plugins.
-pub(super) struct Running {
+pub(super) struct RunningPlugins {
     tasks: JoinSet<()>,
     lifecycle: LifecycleHandle,
 }
 
 /// Checks that Docker answers, if the user has requested the plugin.
-pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
+pub(super) async fn check(settings: &DockerSettings) -> anyhow::Result<()> {
     let needs_docker = settings
         .plugin
         .as_ref()
@@ -90,18 +91,18 @@ pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
 }
 
 /// Opens the sockets of the drivers.
-pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
+pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<DriverSocket>> {
     let mut sockets = Vec::new();
 
     for (path, has_ipam) in [(&options.socket, false), (&options.mesh_socket, true)] {
         let Some(path) = path.clone() else { continue };
-        let mut driver = Driver::at(&path, has_ipam);
+        let mut driver = NetworkDriver::at(&path, has_ipam);
         if options.v2_multicast.is_some() {
             driver.scope = DriverScope::Global;
             driver.ipam = None;
         }
 
-        let key = Key::Plugin {
+        let key = SocketKey::Plugin {
             path: path.clone(),
             has_ipam,
         };
@@ -109,7 +110,7 @@ pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
         let (listener, claim) =
             opened.with_context(|| format!("cannot listen on {}", path.display()))?;
 
-        sockets.push(Socket {
+        sockets.push(DriverSocket {
             listener,
             driver,
             path,
@@ -130,7 +131,7 @@ pub(super) fn create_socket(path: &Path) -> io::Result<UnixListener> {
     }
 
     fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-    let access = Access {
+    let access = SocketAccess {
         user: None,
         group: None,
         mode: MODE,
@@ -140,13 +141,13 @@ pub(super) fn create_socket(path: &Path) -> io::Result<UnixListener> {
 
 /// Serves the plugins until `stop` is set.
 pub(super) async fn start(
-    settings: &Settings,
+    settings: &DockerSettings,
     options: &PluginOptions,
-    sockets: Vec<Socket>,
+    sockets: Vec<DriverSocket>,
     endpoints: Endpoints,
-    containers: Containers,
+    containers: ContainerServices,
     stop: &watch::Sender<bool>,
-) -> anyhow::Result<Running> {
+) -> anyhow::Result<RunningPlugins> {
     let paths = settings.paths.clone();
     let lifecycle = containers.lifecycle.clone();
     let mesh = driver_name(options.mesh_socket.as_deref());
@@ -166,7 +167,7 @@ pub(super) async fn start(
 
     let mut tasks = JoinSet::new();
     let mut files = Vec::new();
-    for Socket {
+    for DriverSocket {
         listener,
         driver,
         path,
@@ -214,12 +215,13 @@ pub(super) async fn start(
         follow_backlog(plugin, may_have_refused),
     ));
 
-    Ok(Running { tasks, lifecycle })
+    Ok(RunningPlugins { tasks, lifecycle })
 }
 
-/// Does the work that was left while the daemon was unavailable, which also happens when it is only slow.
+/// Does the work that was left while the daemon was unavailable, which also happens when it is only
+/// slow.
 async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
-    let mut restarter = Restarter::default();
+    let mut restarter = ContainerRestarter::default();
 
     loop {
         weave_linux::ticks::wait(BACKLOG_INTERVAL).await;
@@ -247,7 +249,7 @@ pub(super) async fn wait_for_network(creating: oneshot::Receiver<()>) {
     }
 }
 
-impl Running {
+impl RunningPlugins {
     /// Waits until the pending calls are answered.
     pub(super) async fn stop(self) {
         self.tasks.join_all().await;
@@ -266,7 +268,7 @@ fn path_text(path: Option<&Path>) -> String {
 /// Returns the plugin section of the report.
 pub(super) fn report(
     options: &PluginOptions,
-    settings: &weave_endpoints::Settings,
+    settings: &weave_endpoints::EndpointSettings,
 ) -> weave_api_types::Plugin {
     let is_v2 = options.v2_multicast.is_some();
 

@@ -1,4 +1,5 @@
-//! Starts the Docker API proxy, and gives it access to DNS settings and container addresses (control.md 4.2).
+//! Starts the Docker API proxy, and gives it access to DNS settings and container addresses
+//! (control.md 4.2).
 
 use std::io;
 use std::net::IpAddr;
@@ -12,23 +13,24 @@ use tokio_rustls::TlsAcceptor;
 use weave_endpoints::Endpoints;
 use weave_linux::{Netns, bridge, mac_text, ps};
 
-use super::{DOCKER_TIMEOUT, Settings, check_docker, is_awaited};
-use crate::engine::Engine;
+use super::{DOCKER_TIMEOUT, DockerSettings, check_docker, is_awaited};
+use crate::engine::EngineAddress;
 use crate::lifecycle::LifecycleHandle;
-use crate::options::Run;
+use crate::options::ActivationMode;
 use crate::proxy::{self, ContainerAddress, DnsSettings, InheritedSocket, Proxy, ProxyListeners};
 use crate::tls::acceptor;
 use crate::wait_directories::WaitDirectories;
 
-/// Time limit for Docker's reply at start if a service manager waits for the daemon, as Docker may be waiting too.
+/// Time limit for Docker's reply at start if a service manager waits for the daemon, as Docker may
+/// be waiting too.
 const SHORT_DOCKER_TIMEOUT: Duration = Duration::from_millis(500);
 /// First delay between attempts to reach Docker. It doubles with each attempt, up to [`MAX_DELAY`].
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
 /// Proxy that has passed all checks but is not running yet.
-pub(super) struct Prepared {
-    engine: Engine,
+pub(super) struct PreparedProxy {
+    engine: EngineAddress,
     directories: WaitDirectories,
     tls: Option<TlsAcceptor>,
     inherited: Vec<InheritedSocket>,
@@ -36,14 +38,14 @@ pub(super) struct Prepared {
     listening: Option<ProxyListeners>,
 }
 
-/// Checks the options and opens the listeners. Returns `None` if there is no proxy. `inherited` are sockets of the
-/// service manager.
+/// Checks the options and opens the listeners. Returns `None` if there is no proxy. `inherited` are
+/// sockets of the service manager.
 pub(super) async fn prepare(
-    settings: &Settings,
+    settings: &DockerSettings,
     inherited: Vec<InheritedSocket>,
-) -> anyhow::Result<Option<Prepared>> {
+) -> anyhow::Result<Option<PreparedProxy>> {
     let api = &settings.api;
-    let is_requested = settings.proxy.run == Run::Asked;
+    let is_requested = settings.proxy.run == ActivationMode::Asked;
     if api.is_empty() {
         return Ok(None);
     }
@@ -51,7 +53,7 @@ pub(super) async fn prepare(
     // Prepared even without a proxy, for containers of an earlier run.
     let directories =
         WaitDirectories::prepare(&settings.paths.data_dir, settings.proxy.multicast_route);
-    if settings.proxy.run == Run::Off {
+    if settings.proxy.run == ActivationMode::Off {
         if let Err(error) = directories {
             tracing::warn!(%error, "cannot prepare the wait program for containers");
         }
@@ -61,8 +63,8 @@ pub(super) async fn prepare(
     // At a restart or a boot, the network must come back even if the proxy cannot.
     let is_required = is_requested && !settings.managed;
     let tls = settings.proxy.tls.as_ref().map(acceptor).transpose();
-    let engine =
-        Engine::parse(api).with_context(|| format!("{api} is not a unix:// or tcp:// address"));
+    let engine = EngineAddress::parse(api)
+        .with_context(|| format!("{api} is not a unix:// or tcp:// address"));
     let directories =
         directories.map_err(|error| anyhow!("Could not find the weavewait volume: {error}"));
 
@@ -106,7 +108,7 @@ pub(super) async fn prepare(
         }
     };
 
-    Ok(Some(Prepared {
+    Ok(Some(PreparedProxy {
         engine,
         directories,
         tls,
@@ -116,8 +118,8 @@ pub(super) async fn prepare(
 }
 
 async fn listen(
-    settings: &Settings,
-    engine: &Engine,
+    settings: &DockerSettings,
+    engine: &EngineAddress,
     inherited: &[InheritedSocket],
 ) -> anyhow::Result<ProxyListeners> {
     let inherited = inherited
@@ -139,11 +141,12 @@ async fn listen(
     Ok(listening)
 }
 
-impl Prepared {
-    /// Serves until `stop` completes, starting as soon as Docker is available. Publishes its `addresses` meanwhile.
+impl PreparedProxy {
+    /// Serves until `stop` completes, starting as soon as Docker is available. Publishes its
+    /// `addresses` meanwhile.
     pub(super) fn start(
         self,
-        settings: &Settings,
+        settings: &DockerSettings,
         endpoints: Endpoints,
         lifecycle: LifecycleHandle,
         addresses: watch::Sender<Option<Vec<String>>>,
@@ -161,7 +164,7 @@ impl Prepared {
         let docker_bridge = settings.bridge.clone();
         let proxy = Arc::new(Proxy {
             docker: self.engine,
-            settings: proxy::Settings {
+            settings: proxy::RewriteSettings {
                 default_ipalloc: options.default_ipalloc,
                 multicast: options.multicast_route,
                 dns: domain.map(|domain| DnsSettings {
@@ -198,8 +201,8 @@ impl Prepared {
 
 /// Waits until Docker is available and the listeners are open.
 async fn wait_for_docker(
-    settings: &Settings,
-    engine: &Engine,
+    settings: &DockerSettings,
+    engine: &EngineAddress,
     inherited: &[InheritedSocket],
 ) -> ProxyListeners {
     let mut delay = FIRST_DELAY;
@@ -224,8 +227,8 @@ async fn wait_for_docker(
     }
 }
 
-/// Returns the address at which containers can reach WeaveDNS. If the user has made it listen on all addresses, that is
-/// the one of Docker's bridge.
+/// Returns the address at which containers can reach WeaveDNS. If the user has made it listen on
+/// all addresses, that is the one of Docker's bridge.
 async fn nameserver(endpoints: Endpoints, docker_bridge: String) -> Option<IpAddr> {
     let settings = endpoints.settings();
     let server = *endpoints.control().dns_address()?.ip();

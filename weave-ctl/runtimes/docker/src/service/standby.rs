@@ -8,16 +8,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use weave_http::Listener;
-use weave_sockets::Key;
+use weave_sockets::SocketKey;
 
 use crate::inspect::DockerContainer;
-use crate::lookup::{self, Selection};
+use crate::lookup::{self, ContainerSelection};
 use crate::options::{MESH_SOCKET, SOCKET};
 use crate::placement::SavedPlacement;
 use crate::plugin::backlog::{Backlog, REFUSED, REMOVALS};
 pub use crate::plugin::container_dns::end_redirect;
-use crate::plugin::driver::{Driver, Plugin};
-use crate::plugin::options::{FILE_NAME, Networks};
+use crate::plugin::driver::{NetworkDriver, Plugin};
+use crate::plugin::options::{DockerNetworkStore, FILE_NAME};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
 
@@ -31,30 +31,32 @@ pub fn has_networks(data_dir: &Path) -> bool {
     text.is_ok_and(|text| text != b"{}")
 }
 
-/// Returns Docker's networks of weave's drivers, each as `NAME (ID)` or `ID`; none if the list is damaged.
+/// Returns Docker's networks of weave's drivers, each as `NAME (ID)` or `ID`; none if the list is
+/// damaged.
 #[must_use]
 pub fn describe_networks(data_dir: &Path) -> Vec<String> {
-    Networks::load(data_dir.join(FILE_NAME)).descriptions()
+    DockerNetworkStore::load(data_dir.join(FILE_NAME)).descriptions()
 }
 
-/// Returns the names of the devices that Docker makes for its named networks. They outlive the daemon, and also a reset.
+/// Returns the names of the devices that Docker makes for its named networks. They outlive the
+/// daemon, and also a reset.
 #[must_use]
 pub fn bridge_names(data_dir: &Path) -> Vec<String> {
-    let mut networks = Networks::load(data_dir.join(FILE_NAME)).all();
+    let mut networks = DockerNetworkStore::load(data_dir.join(FILE_NAME)).all();
     networks.retain(|_, known| known.is_bridge());
 
     networks.keys().map(|id| format!("br-{id:.12}")).collect()
 }
 
-/// Returns whether a running container of the engine at `host` was started with a `--dns` that `is_wanted` accepts. An
-/// engine that can't be reached has none.
+/// Returns whether a running container of the engine at `host` was started with a `--dns` that
+/// `is_wanted` accepts. An engine that can't be reached has none.
 pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
     // A request would make systemd start an engine that the user has stopped.
     if !is_engine_running() {
         return false;
     }
 
-    for id in lookup::list(host, Selection::Running)
+    for id in lookup::list(host, ContainerSelection::Running)
         .await
         .unwrap_or_default()
     {
@@ -68,15 +70,19 @@ pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -
     false
 }
 
-/// Describes what the containers of the proxy, of `weave dns-args`, of Compose projects and of sandboxes lose without weave.
-/// `is_ours` accepts the addresses of weave's DNS server. An engine that can't be reached has no containers.
+/// Describes what the containers of the proxy, of `weave dns-args`, of Compose projects and of
+/// sandboxes lose without weave. `is_ours` accepts the addresses of weave's DNS server. An engine
+/// that can't be reached has no containers.
 pub async fn container_losses(host: &str, is_ours: impl Fn(Ipv4Addr) -> bool) -> Vec<String> {
     let mut losses = Vec::new();
     if !is_engine_running() {
         return losses;
     }
 
-    for id in lookup::list(host, Selection::All).await.unwrap_or_default() {
+    for id in lookup::list(host, ContainerSelection::All)
+        .await
+        .unwrap_or_default()
+    {
         if let Ok(container) = lookup::inspect_alone(host, &id).await {
             losses.extend(describe_loss(&container, &is_ours));
             losses.extend(project_loss(&container));
@@ -137,8 +143,8 @@ fn is_engine_running() -> bool {
 
 /// Returns the key of a driver's socket that has its default name.
 #[must_use]
-pub fn default_key(path: &Path) -> Key {
-    Key::Plugin {
+pub fn default_key(path: &Path) -> SocketKey {
+    SocketKey::Plugin {
         path: path.to_owned(),
         has_ipam: path.ends_with(MESH_SOCKET),
     }
@@ -146,7 +152,7 @@ pub fn default_key(path: &Path) -> Key {
 
 /// Opens the default sockets of the drivers, except those at which a process listens already.
 #[must_use]
-pub fn open_missing_sockets(plugin_dir: &Path) -> Vec<(Key, OwnedFd)> {
+pub fn open_missing_sockets(plugin_dir: &Path) -> Vec<(SocketKey, OwnedFd)> {
     let mut opened = Vec::new();
     for name in [SOCKET, MESH_SOCKET] {
         let path = plugin_dir.join(name);
@@ -178,7 +184,7 @@ pub async fn serve(
             backlog: Backlog::new(&data_dir),
             docker: String::new(),
             drivers: Vec::new(),
-            networks: Arc::new(Networks::load(data_dir.join(FILE_NAME))),
+            networks: Arc::new(DockerNetworkStore::load(data_dir.join(FILE_NAME))),
             changes: Default::default(),
             promised: Default::default(),
             latest: Default::default(),
@@ -187,7 +193,7 @@ pub async fn serve(
         })
     };
 
-    let router = server::router(plugin, Driver::at(path, has_ipam));
+    let router = server::router(plugin, NetworkDriver::at(path, has_ipam));
     weave_http::serve(Listener::inherited(listener)?, router, stop).await;
     Ok(())
 }

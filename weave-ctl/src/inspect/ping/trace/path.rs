@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use weave_inspect::messages::{Container, Host, Outcome as Probed, PathKind, Test};
 
-use super::{Cause, ECHO, Fault, Trace};
+use super::{ConnectionTrace, ECHO, PingFault, PingFaultCause};
 use crate::inspect::{latency, names};
 
 /// Returns whether a container has an address of the same IP version as `target`.
@@ -15,13 +15,14 @@ fn has_family(container: &Container, target: IpAddr) -> bool {
         .any(|own| own.is_ipv4() == target.is_ipv4())
 }
 
-impl<'a> Trace<'a> {
-    /// Checks the path between two hosts in both directions. Their daemons keep validating it, so this sends nothing.
+impl<'a> ConnectionTrace<'a> {
+    /// Checks the path between two hosts in both directions. Their daemons keep validating it, so
+    /// this sends nothing.
     pub(super) fn between_hosts(
         &mut self,
         first: &'a Host,
         other: &Container,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, PingFault> {
         let view = self.view;
         let last = self.host_of(other)?;
         let peer = view.names().find(|(_, name)| *name == other.host);
@@ -33,7 +34,7 @@ impl<'a> Trace<'a> {
                 first.name
             );
             let run = format!("run this command on {}", first.name);
-            return Err(Fault::new(Cause::NotTried, what, [run]));
+            return Err(PingFault::new(PingFaultCause::NotTried, what, [run]));
         }
 
         self.hops_both_ways(first, peer, last)?;
@@ -54,12 +55,13 @@ impl<'a> Trace<'a> {
         (host, client): (&Host, &Container),
         targets: &[IpAddr],
         server: Option<&Container>,
-    ) -> Result<(IpAddr, IpAddr), Fault> {
+    ) -> Result<(IpAddr, IpAddr), PingFault> {
         let pairs = targets
             .iter()
             .flat_map(|&target| client.addresses.iter().map(move |own| (*own, target)))
             .filter(|(own, target)| {
-                // Another interface may have a family that the container lacks on the weave network.
+                // Another interface may have a family that the container lacks on the weave
+                // network.
                 own.is_ipv4() == target.is_ipv4()
                     || (server.is_none() && !has_family(client, *target))
             });
@@ -70,7 +72,8 @@ impl<'a> Trace<'a> {
 
         for (own, target) in pairs {
             match self.probe(host, own, Test::Route(target)).await? {
-                // One interface can have several addresses, and rules see the one that the kernel chooses.
+                // One interface can have several addresses, and rules see the one that the kernel
+                // chooses.
                 Probed::Route { source, .. }
                     if source != own && client.addresses.contains(&source) => {}
                 Probed::Route {
@@ -106,15 +109,16 @@ impl<'a> Trace<'a> {
         if let Some((own, target, device, source)) = other_exit {
             self.step("route", format!("by {device}, outside the weave network"));
 
-            // The host refuses probes from an address that it does not know, such as that of a macvlan interface.
+            // The host refuses probes from an address that it does not know, such as that of a
+            // macvlan interface.
             let is_known = self.probe(host, source, Test::Route(target)).await.is_ok();
             return Ok((if is_known { source } else { own }, target));
         }
 
         let client = &client.end;
         Err(match server {
-            Some(server) => Fault::new(
-                Cause::OtherSubnet,
+            Some(server) => PingFault::new(
+                PingFaultCause::OtherSubnet,
                 format!(
                     "{client} is in a different subnet from {}{elsewhere}",
                     server.end
@@ -123,12 +127,12 @@ impl<'a> Trace<'a> {
             ),
             None => {
                 let what = format!("{client} has no route to that address");
-                Fault::new(Cause::NoRoute, what, None::<&str>)
+                PingFault::new(PingFaultCause::NoRoute, what, None::<&str>)
             }
         })
     }
 
-    pub(super) fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), Fault> {
+    pub(super) fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), PingFault> {
         let view = self.view;
         if first.peer == last {
             self.step("path", format!("within the host {}", first.name));
@@ -165,7 +169,7 @@ impl<'a> Trace<'a> {
                 let reason = reason.unwrap_or("UDP does not arrive");
                 let what = format!("{ends}: no packets of containers pass: {reason}");
                 let run = "allow UDP 6783 and 6784 between these hosts, in both directions; 'weave doctor --all' shows all paths";
-                return Err(Fault::new(Cause::UdpBlocked, what, [run]));
+                return Err(PingFault::new(PingFaultCause::UdpBlocked, what, [run]));
             };
 
             let mut text = match link.path {
@@ -204,7 +208,7 @@ impl<'a> Trace<'a> {
         first: &'a Host,
         peer: &'a str,
         last: Option<&'a Host>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), PingFault> {
         self.hops(first, peer)?;
         if let Some(last) = last
             && last.peer != first.peer

@@ -7,11 +7,11 @@ use weave_client::within;
 use weave_inspect::messages::{Host, Kind};
 use weave_policy::workload::Port;
 
-use super::{Cause, Fault, Pair, Trace};
+use super::{ConnectionTrace, PingFault, PingFaultCause, PingPair};
 use crate::Failure;
 use crate::inspect::TIMEOUT;
 
-impl Trace<'_> {
+impl ConnectionTrace<'_> {
     pub(super) async fn check(
         &self,
         request: CheckConnection,
@@ -24,10 +24,10 @@ impl Trace<'_> {
     pub(super) async fn policy(
         &mut self,
         host: &Host,
-        pair: &Pair,
+        pair: &PingPair,
         source: IpAddr,
         target: IpAddr,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), PingFault> {
         let server = pair.server.as_ref();
         let names = server.map_or_else(
             || vec![pair.text.clone()],
@@ -46,16 +46,16 @@ impl Trace<'_> {
             && self.resolve(&pair.client, &name).await?.is_empty()
         {
             let what = format!("{} cannot look up {name}", pair.client.end);
-            return Err(Fault::new(
-                Cause::EgressDenied,
+            return Err(PingFault::new(
+                PingFaultCause::EgressDenied,
                 what,
                 ["use a name that its label weave.egress lists"],
             ));
         }
 
         if let Some(why) = verdict.separation {
-            return Err(Fault::new(
-                Cause::OtherNetwork,
+            return Err(PingFault::new(
+                PingFaultCause::OtherNetwork,
                 why,
                 ["see 'weave network ls'"],
             ));
@@ -68,7 +68,7 @@ impl Trace<'_> {
                 .map(|miss| format!("near miss: {miss}"));
 
             if side.denied {
-                return Err(Fault::of_denial(&side));
+                return Err(PingFault::of_denial(&side));
             }
             if server.is_some() || side.is_container {
                 self.step("policy", side.summary());
@@ -90,7 +90,7 @@ pub(super) fn question(source: IpAddr, target: impl ToString, port: Port) -> Che
 /// As [`question`], for a client on `host` whose source may be on another interface than weave's.
 pub(super) fn question_of_pair(
     host: &Host,
-    pair: &Pair,
+    pair: &PingPair,
     [source, target]: [IpAddr; 2],
     port: Port,
 ) -> CheckConnection {

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_inspect::messages::{Container, Outcome as Probed, Test};
-use weave_inspect::services::Call;
+use weave_inspect::services::ServiceCall;
 use weave_policy::workload::Port;
 
-use super::{Cause, Fault, Pair, Trace, UDP};
+use super::{ConnectionTrace, PingFault, PingFaultCause, PingPair, UDP};
 
 const DNS: Port = Port {
     protocol: UDP,
@@ -21,14 +21,14 @@ fn first_of_family(addresses: &[IpAddr], is_ipv4: bool) -> Option<IpAddr> {
         .find(|address| address.is_ipv4() == is_ipv4)
 }
 
-impl Trace<'_> {
+impl ConnectionTrace<'_> {
     /// As [`Self::pairs`], for the backends of a Service.
     pub(super) fn pairs_with_backends(
         &self,
         clients: &[Container],
-        call: &Arc<Call>,
+        call: &Arc<ServiceCall>,
         port: Port,
-    ) -> Result<Vec<Pair>, Fault> {
+    ) -> Result<Vec<PingPair>, PingFault> {
         let mut pairs = Vec::new();
 
         for client in clients {
@@ -42,9 +42,9 @@ impl Trace<'_> {
                     number: backend.port(),
                     ..port
                 };
-                pairs.push(Pair {
+                pairs.push(PingPair {
                     call: Some((Arc::clone(call), port)),
-                    ..Pair::new(
+                    ..PingPair::new(
                         client,
                         self.view.holder(backend.ip()),
                         vec![backend.ip()],
@@ -57,13 +57,14 @@ impl Trace<'_> {
         Ok(pairs)
     }
 
-    /// Tests a backend, which tells where a fault is, and then the ClusterIP, as the client would use it.
+    /// Tests a backend, which tells where a fault is, and then the ClusterIP, as the client would
+    /// use it.
     pub(super) async fn follow_call(
         &mut self,
-        pair: &Pair,
-        call: &Call,
+        pair: &PingPair,
+        call: &ServiceCall,
         port: Port,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, PingFault> {
         let service = &call.service;
         self.step(
             "service",
@@ -78,7 +79,7 @@ impl Trace<'_> {
                 "{summary}, but {} cannot look up its name: {denial}",
                 pair.client.end
             );
-            return Err(Fault::new(
+            return Err(PingFault::new(
                 cause,
                 what,
                 ["allow 53/udp and 53/tcp to the pods of kube-system/kube-dns"],
@@ -103,15 +104,16 @@ impl Trace<'_> {
                     "check the other endpoints of the Service, and kube-proxy on {}",
                     host.name
                 );
-                return Err(Fault::new(Cause::BrokenService, what, [run]));
+                return Err(PingFault::new(PingFaultCause::BrokenService, what, [run]));
             }
         }
 
         Ok(summary)
     }
 
-    /// Returns the denial that keeps a pod from the cluster's DNS, without which it finds no Service by name.
-    async fn dns_denial(&self, client: &Container) -> Option<(Cause, String)> {
+    /// Returns the denial that keeps a pod from the cluster's DNS, without which it finds no
+    /// Service by name.
+    async fn dns_denial(&self, client: &Container) -> Option<(PingFaultCause, String)> {
         let dns = self
             .view
             .kubernetes
@@ -126,6 +128,6 @@ impl Trace<'_> {
             .ok()?;
         let side = verdict.sides.iter().find(|side| side.denied)?;
 
-        Some((Cause::of_denial(side), side.summary()))
+        Some((PingFaultCause::of_denial(side), side.summary()))
     }
 }

@@ -17,7 +17,8 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Load of all peers at rest.
 #[derive(Debug, Clone, Copy)]
 pub struct IdleLoad {
-    /// Bytes per minute that one peer sends on its control connections, with TCP and IP headers; mean of all peers.
+    /// Bytes per minute that one peer sends on its control connections, with TCP and IP headers;
+    /// mean of all peers.
     pub sent: f64,
     /// CPU seconds per minute of all daemons.
     pub cpu: f64,
@@ -40,8 +41,8 @@ impl fmt::Display for IdleLoad {
     }
 }
 
-/// Launches all hosts at once, each with all others as peers. Returns the seconds until all connections are
-/// established and all hosts have the same IPAM ring.
+/// Launches all hosts at once, each with all others as peers. Returns the seconds until all
+/// connections are established and all hosts have the same IPAM ring.
 pub fn converge(lab: &Lab) -> Result<f64> {
     let addresses: Vec<String> = lab
         .hosts()
@@ -89,7 +90,8 @@ fn get(host: &Host, path: &str) -> Result<String> {
     netns::inside(host.netns(), || load::get(address, path, LIMIT))
 }
 
-/// Returns the IPAM ring entries (start, owner, version) of a host with the given number of established connections.
+/// Returns the IPAM ring entries (start, owner, version) of a host with the given number of
+/// established connections.
 fn ring_when_connected(host: &Host, connections: usize) -> Result<Vec<(String, String, u64)>> {
     let report: Value = serde_json::from_str(&get(host, "/report")?)?;
     let all = report["Router"]["Connections"]
@@ -119,7 +121,8 @@ fn ring_entry(entry: &Value) -> Option<(String, String, u64)> {
     Some((start, owner, entry["Version"].as_u64()?))
 }
 
-/// Time for new connections to come to rest: they start with frequent heartbeats and path MTU discovery.
+/// Time for new connections to come to rest: they start with frequent heartbeats and path MTU
+/// discovery.
 const WARM_UP: Duration = Duration::from_secs(20);
 
 /// Measures the load of the cluster at rest for the given number of seconds.

@@ -1,4 +1,5 @@
-//! Measures durable writes of 4 KB, which set a lower bound for the latency of all requests that are saved to disk.
+//! Measures durable writes of 4 KB, which set a lower bound for the latency of all requests that
+//! are saved to disk.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -14,7 +15,7 @@ const TIMES: u64 = 200;
 
 /// Duration of fdatasync after a write of 4 KB, in microseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Disk {
+pub struct DiskLatency {
     /// Median.
     pub p50: f64,
     /// 99th percentile.
@@ -22,7 +23,7 @@ pub struct Disk {
 }
 
 /// Measures in the given directory, in a file whose blocks are already allocated.
-pub fn measure(directory: &Path) -> Result<Disk> {
+pub fn measure(directory: &Path) -> Result<DiskLatency> {
     let path = directory.join("fdatasync-probe");
     let file = File::create_new(&path)?;
     // The kernel frees the file when it is closed.
@@ -42,7 +43,7 @@ pub fn measure(directory: &Path) -> Result<Disk> {
     }
 
     times.sort_by(f64::total_cmp);
-    Ok(Disk {
+    Ok(DiskLatency {
         p50: percentile(&times, 50),
         p99: percentile(&times, 99),
     })

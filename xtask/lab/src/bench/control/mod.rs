@@ -1,6 +1,7 @@
 //! `cargo xtask bench control`: performance, memory and traffic of the control plane.
 //!
-//! Uses real daemons on hosts of labs. For comparison, the table also shows results of Weave Net on a similar machine.
+//! Uses real daemons on hosts of labs. For comparison, the table also shows results of Weave Net on
+//! a similar machine.
 
 mod cluster;
 pub mod disk;

@@ -12,14 +12,14 @@ use weave_tests::load::{self, CONTROL, Request};
 use weave_tests::process;
 use weave_tests::soak::sample;
 
-use super::disk::{self, Disk, percentile};
+use super::disk::{self, DiskLatency, percentile};
 
 /// Maximum duration of one series.
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// Results of one series of requests.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Series {
+pub struct RequestSeries {
     /// Requests per second.
     pub rate: f64,
     /// Median latency, in microseconds.
@@ -30,20 +30,20 @@ pub struct Series {
 
 /// Results of one daemon.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Rates {
+pub struct DaemonRates {
     /// Duration of `launch` in seconds, after which the HTTP server answers.
     pub launch: f64,
-    pub allocate: Series,
-    pub free: Series,
-    /// Latency of the disk, measured before and after the series: the mean of both medians, and the worse 99th
-    /// percentile.
-    pub disk: Disk,
+    pub allocate: RequestSeries,
+    pub free: RequestSeries,
+    /// Latency of the disk, measured before and after the series: the mean of both medians, and the
+    /// worse 99th percentile.
+    pub disk: DiskLatency,
     /// Resident memory before the first and after the last allocation, in MB.
     pub memory_before: f64,
     pub memory_full: f64,
 }
 
-impl fmt::Display for Rates {
+impl fmt::Display for DaemonRates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (what, series) in [("allocations", self.allocate), ("frees", self.free)] {
             writeln!(
@@ -53,7 +53,7 @@ impl fmt::Display for Rates {
             )?;
         }
 
-        let Disk { p50, p99 } = self.disk;
+        let DiskLatency { p50, p99 } = self.disk;
         writeln!(f, "fdatasync p50 {p50:.0} us, p99 {p99:.0} us")?;
         write!(
             f,
@@ -64,7 +64,7 @@ impl fmt::Display for Rates {
 }
 
 /// Launches a daemon on the host, then allocates and frees addresses.
-pub fn measure(host: &Host, addresses: usize, connections: usize) -> Result<Rates> {
+pub fn measure(host: &Host, addresses: usize, connections: usize) -> Result<DaemonRates> {
     let start = Instant::now();
     host.launch(&[])?;
     let launch = start.elapsed().as_secs_f64();
@@ -82,11 +82,11 @@ pub fn measure(host: &Host, addresses: usize, connections: usize) -> Result<Rate
     let free = run_load_client(host, "free", addresses, connections)?;
     let after = disk::measure(&host.data_dir())?;
 
-    Ok(Rates {
+    Ok(DaemonRates {
         launch,
         allocate,
         free,
-        disk: Disk {
+        disk: DiskLatency {
             p50: before.p50.midpoint(after.p50),
             p99: before.p99.max(after.p99),
         },
@@ -101,7 +101,7 @@ fn run_load_client(
     task: &str,
     addresses: usize,
     connections: usize,
-) -> Result<Series> {
+) -> Result<RequestSeries> {
     let current_exe = std::env::current_exe()?;
     let core = std::thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
     let mut command = Command::new("taskset");
@@ -118,7 +118,8 @@ fn run_load_client(
     Ok(serde_json::from_str(&printed)?)
 }
 
-/// Sends the requests to the daemon in the current network namespace and prints [`Series`] as JSON.
+/// Sends the requests to the daemon in the current network namespace and prints [`RequestSeries`]
+/// as JSON.
 pub fn load(task: &str, addresses: usize, connections: usize) -> Result<()> {
     let request = match task {
         "allocate" => Request::allocate,
@@ -149,7 +150,7 @@ pub fn load(task: &str, addresses: usize, connections: usize) -> Result<()> {
     );
 
     times.sort_by(f64::total_cmp);
-    let series = Series {
+    let series = RequestSeries {
         rate: addresses as f64 / load.seconds,
         p50: percentile(&times, 50),
         p99: percentile(&times, 99),

@@ -1,5 +1,5 @@
-//! Measures the gossip of clusters that are too large for one machine, with the daemon's protocol code on a virtual
-//! network.
+//! Measures the gossip of clusters that are too large for one machine, with the daemon's protocol
+//! code on a virtual network.
 
 use anyhow::{Context, Result};
 use weave_sim::{Options, Scenario, run};
@@ -9,7 +9,8 @@ use super::table::Row;
 /// Maximum number of connections per simulated peer, as in the daemon's defaults.
 const CONN_LIMIT: usize = 200;
 
-/// Simulates the given number of peers, each of them new and with one address, until the cluster is at rest.
+/// Simulates the given number of peers, each of them new and with one address, until the cluster is
+/// at rest.
 pub fn rows(peers: usize) -> Result<Vec<Row>> {
     let statistics = run(&Options {
         seed: 1,

@@ -11,11 +11,12 @@ use weave_tests::name_server::query;
 use weave_tests::process::LIMIT;
 
 use super::OUTSIDE_DOMAIN;
-use super::network::{NEIGHBOUR, Network};
+use super::network::{BenchNetwork, NEIGHBOUR};
 use crate::bench::dns::number;
 use crate::bench::report::spread;
 
-/// Number of containers whose median time counts for a round. That leaves out the first start, which fills caches.
+/// Number of containers whose median time counts for a round. That leaves out the first start,
+/// which fills caches.
 const STARTS: usize = 3;
 /// Number of lookups whose median time counts for a round.
 const LOOKUPS: usize = 200;
@@ -24,14 +25,14 @@ const MAX_QUERIES: usize = 100_000;
 
 /// Kind of name to look up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Name {
+pub enum LookupTarget {
     Container,
     /// A different one each time, which the upstream server has to answer.
     Outside,
 }
 
-impl Name {
-    fn list(self, network: &mut Network<'_>, count: usize) -> Vec<String> {
+impl LookupTarget {
+    fn list(self, network: &mut BenchNetwork<'_>, count: usize) -> Vec<String> {
         match self {
             Self::Container => vec![NEIGHBOUR.to_owned(); count],
             Self::Outside => network.new_outside_names(count),
@@ -44,8 +45,8 @@ impl Name {
 pub enum Figure {
     Run,
     RunSandbox,
-    LookupTime(Name),
-    LookupRate(Name),
+    LookupTime(LookupTarget),
+    LookupRate(LookupTarget),
     HttpKept,
     HttpNew,
     Stream,
@@ -55,10 +56,10 @@ impl Figure {
     pub const ALL: [Self; 9] = [
         Self::Run,
         Self::RunSandbox,
-        Self::LookupTime(Name::Container),
-        Self::LookupRate(Name::Container),
-        Self::LookupTime(Name::Outside),
-        Self::LookupRate(Name::Outside),
+        Self::LookupTime(LookupTarget::Container),
+        Self::LookupRate(LookupTarget::Container),
+        Self::LookupTime(LookupTarget::Outside),
+        Self::LookupRate(LookupTarget::Outside),
         Self::HttpKept,
         Self::HttpNew,
         Self::Stream,
@@ -69,10 +70,12 @@ impl Figure {
         match self {
             Self::Run => "`docker run`, ms",
             Self::RunSandbox => "`docker run` of a sandbox, ms",
-            Self::LookupTime(Name::Container) => "lookup of a container's name, µs",
-            Self::LookupRate(Name::Container) => "lookups of a container's name, queries/s",
-            Self::LookupTime(Name::Outside) => "lookup of an uncached outside name, µs",
-            Self::LookupRate(Name::Outside) => "lookups of uncached outside names, queries/s",
+            Self::LookupTime(LookupTarget::Container) => "lookup of a container's name, µs",
+            Self::LookupRate(LookupTarget::Container) => "lookups of a container's name, queries/s",
+            Self::LookupTime(LookupTarget::Outside) => "lookup of an uncached outside name, µs",
+            Self::LookupRate(LookupTarget::Outside) => {
+                "lookups of uncached outside names, queries/s"
+            }
             Self::HttpKept => "HTTP between hosts, kept connections, requests/s",
             Self::HttpNew => "HTTP between hosts, new connections, requests/s",
             Self::Stream => "TCP stream between hosts, Gb/s",
@@ -88,7 +91,7 @@ impl Figure {
     }
 
     /// Measures the figure once. Returns `None` if the network lacks the feature.
-    pub fn measure(self, network: &mut Network<'_>) -> Result<Option<f64>> {
+    pub fn measure(self, network: &mut BenchNetwork<'_>) -> Result<Option<f64>> {
         let value = match self {
             Self::Run => run_time(network, &[]),
             Self::RunSandbox if !network.kind.is_weave() => return Ok(None),
@@ -123,12 +126,12 @@ fn median_time<T>(
     Ok(spread(times).median)
 }
 
-fn run_time(network: &Network<'_>, options: &[&str]) -> Result<f64> {
+fn run_time(network: &BenchNetwork<'_>, options: &[&str]) -> Result<f64> {
     let seconds = median_time(0..STARTS, |_| network.run_container(options))?;
     Ok(seconds * 1e3)
 }
 
-fn lookup_time(network: &mut Network<'_>, name: Name) -> Result<f64> {
+fn lookup_time(network: &mut BenchNetwork<'_>, name: LookupTarget) -> Result<f64> {
     let names = name.list(network, LOOKUPS);
     let resolver = network.resolver;
 
@@ -152,7 +155,7 @@ fn look_up(resolver: IpAddr, name: &str) -> Result<()> {
 }
 
 /// Returns the successful lookups in a second, with 16 under way at a time.
-fn lookup_rate(network: &mut Network<'_>, name: Name) -> Result<f64> {
+fn lookup_rate(network: &mut BenchNetwork<'_>, name: LookupTarget) -> Result<f64> {
     let file = directory(network.engine.host())?
         .join("queries")
         .display()
@@ -167,13 +170,13 @@ fn lookup_rate(network: &mut Network<'_>, name: Name) -> Result<f64> {
 }
 
 /// Returns the HTTP requests in a second, with 16 under way at a time.
-fn request_rate(network: &Network<'_>, header: &str) -> Result<f64> {
+fn request_rate(network: &BenchNetwork<'_>, header: &str) -> Result<f64> {
     let url = format!("http://{}/", network.server);
     let report = network.run_client(&["wrk", "-t1", "-c16", "-d1", "-H", header, &url])?;
     number(&report, "Requests/sec:")
 }
 
-fn throughput(network: &Network<'_>) -> Result<f64> {
+fn throughput(network: &BenchNetwork<'_>) -> Result<f64> {
     let report =
         network.run_client(&["iperf3", "--json", "-t1", "-c", &network.server.to_string()])?;
     let report: serde_json::Value = serde_json::from_str(&report)?;

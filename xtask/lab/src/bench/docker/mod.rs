@@ -1,7 +1,9 @@
-//! `cargo xtask bench docker`: compares weave with a Docker bridge and with Swarm's attachable overlay.
+//! `cargo xtask bench docker`: compares weave with a Docker bridge and with Swarm's attachable
+//! overlay.
 //!
-//! Each kind of network has two hosts of its own, and one more host is the upstream name server of all. The speed of a machine
-//! drifts, so each figure is measured on one network right after the other, and only ratios within a round are compared.
+//! Each kind of network has two hosts of its own, and one more host is the upstream name server of
+//! all. The speed of a machine drifts, so each figure is measured on one network right after the
+//! other, and only ratios within a round are compared.
 
 mod figure;
 mod network;
@@ -11,7 +13,7 @@ use anyhow::{Context, Result};
 use weave_tests::lab::{Lab, Plan};
 
 use self::figure::Figure;
-use self::network::{Kind, Network};
+use self::network::{BenchNetwork, BenchNetworkKind};
 use self::table::Table;
 use super::{dns, machine, paths};
 use crate::released::ensure_release_build_as_root;
@@ -20,7 +22,7 @@ use crate::shell::heading;
 
 /// Domain in which the upstream server resolves every name.
 const OUTSIDE_DOMAIN: &str = "example.test";
-const HOSTS: u8 = 2 * Kind::ALL.len() as u8 + 1;
+const HOSTS: u8 = 2 * BenchNetworkKind::ALL.len() as u8 + 1;
 
 /// Options of the measurement.
 #[derive(Debug, Clone, clap::Args)]
@@ -52,13 +54,13 @@ fn compare(lab: &Lab, rounds: usize) -> Result<()> {
 
     let mut networks = Vec::new();
     let (pairs, _) = lab.hosts().as_chunks();
-    for (kind, hosts) in Kind::ALL.into_iter().zip(pairs) {
+    for (kind, hosts) in BenchNetworkKind::ALL.into_iter().zip(pairs) {
         heading(kind.name());
-        networks.push(Network::create(kind, hosts, outside.address())?);
+        networks.push(BenchNetwork::create(kind, hosts, outside.address())?);
     }
     let descriptions = networks
         .iter()
-        .map(Network::describe)
+        .map(BenchNetwork::describe)
         .collect::<Result<Vec<_>>>()?;
 
     let mut table = Table::default();

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Host, netns};
-use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::process::{BackgroundProcess, LIMIT, wait_for};
 
 use super::OUTSIDE_DOMAIN;
 
@@ -21,7 +21,7 @@ const BODY_LEN: usize = 600;
 
 /// Driver and settings of a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum BenchNetworkKind {
     Bridge,
     Swarm,
     /// The defaults of `init` and `join`, which encrypt.
@@ -30,7 +30,7 @@ pub enum Kind {
     Trusted,
 }
 
-impl Kind {
+impl BenchNetworkKind {
     pub const ALL: [Self; 4] = [Self::Bridge, Self::Swarm, Self::Weave, Self::Trusted];
 
     /// Returns the heading of the kind's column.
@@ -48,9 +48,10 @@ impl Kind {
     }
 }
 
-/// Running network. The clients and servers are programs of this machine in the containers' network namespaces.
-pub struct Network<'a> {
-    pub kind: Kind,
+/// Running network. The clients and servers are programs of this machine in the containers' network
+/// namespaces.
+pub struct BenchNetwork<'a> {
+    pub kind: BenchNetworkKind,
     /// Network namespace of the client.
     pub client: String,
     /// Name server in the client's `resolv.conf`.
@@ -58,15 +59,20 @@ pub struct Network<'a> {
     /// Address at which the client reaches the server.
     pub server: IpAddr,
     outside_names: usize,
-    _servers: [Background; 2],
+    _servers: [BackgroundProcess; 2],
     /// Engine of the server.
     pub engine: Engine<'a>,
     _client_engine: Engine<'a>,
 }
 
-impl<'a> Network<'a> {
-    /// Starts the engines, the network and its containers. `outside` is the hosts' router and name server.
-    pub fn create(kind: Kind, [first, second]: &'a [Host; 2], outside: IpAddr) -> Result<Self> {
+impl<'a> BenchNetwork<'a> {
+    /// Starts the engines, the network and its containers. `outside` is the hosts' router and name
+    /// server.
+    pub fn create(
+        kind: BenchNetworkKind,
+        [first, second]: &'a [Host; 2],
+        outside: IpAddr,
+    ) -> Result<Self> {
         let engine = start_engine(first, outside)?;
         let client_engine = start_engine(second, outside)?;
         connect(kind, &engine, &client_engine)?;
@@ -91,14 +97,14 @@ impl<'a> Network<'a> {
     /// Says how packets travel between the hosts.
     pub fn describe(&self) -> Result<String> {
         let path = match self.kind {
-            Kind::Bridge => "the other host is reached at a published port".to_owned(),
-            Kind::Swarm => {
+            BenchNetworkKind::Bridge => "the other host is reached at a published port".to_owned(),
+            BenchNetworkKind::Swarm => {
                 let version = self
                     .engine
                     .sh("docker version --format={{.Server.Version}}")?;
                 format!("attachable and unencrypted, on Docker {}", version.trim())
             }
-            Kind::Weave | Kind::Trusted => {
+            BenchNetworkKind::Weave | BenchNetworkKind::Trusted => {
                 let status = self.engine.weave(&["status", "connections"])?.ok()?;
                 let mut words = status.split_whitespace();
                 let overlay = words.find(|word| ["fastdp", "sleeve"].contains(word));
@@ -145,11 +151,11 @@ fn start_engine(host: &Host, outside: IpAddr) -> Result<Engine<'_>> {
 }
 
 /// Forms a cluster of two engines, and creates the network.
-fn connect(kind: Kind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
+fn connect(kind: BenchNetworkKind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
     let address = first.host().address().to_string();
     let (create, creators) = match kind {
-        Kind::Bridge => ("docker network create", vec![first, second]),
-        Kind::Swarm => {
+        BenchNetworkKind::Bridge => ("docker network create", vec![first, second]),
+        BenchNetworkKind::Swarm => {
             first.sh(&format!("docker swarm init --advertise-addr {address}"))?;
             let token = first.sh("docker swarm join-token --quiet worker")?;
             second.sh(&format!(
@@ -161,7 +167,7 @@ fn connect(kind: Kind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
                 vec![first],
             )
         }
-        Kind::Weave | Kind::Trusted => {
+        BenchNetworkKind::Weave | BenchNetworkKind::Trusted => {
             start_weave(kind, first, second.host(), &["init"])?;
             let token = first
                 .weave(&["invite", "--token-only", "--address", &address])?
@@ -178,19 +184,24 @@ fn connect(kind: Kind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
 }
 
 /// Runs `init` or `join`. The hosts of a lab share a machine ID, so each needs a name.
-fn start_weave(kind: Kind, engine: &Engine<'_>, other: &Host, command: &[&str]) -> Result<()> {
+fn start_weave(
+    kind: BenchNetworkKind,
+    engine: &Engine<'_>,
+    other: &Host,
+    command: &[&str],
+) -> Result<()> {
     let name = engine.host().peer_name();
     let trusted = format!("--trusted-subnets={}/32", other.address());
     let mut args = [command, &["--no-restart", "--name", &name]].concat();
-    if kind == Kind::Trusted {
+    if kind == BenchNetworkKind::Trusted {
         args.push(&trusted);
     }
     engine.weave(&args)?.ok().map(drop)
 }
 
 /// Returns the address at which containers of the other host reach the new one.
-fn start_server_container(kind: Kind, engine: &Engine<'_>) -> Result<IpAddr> {
-    if kind == Kind::Bridge {
+fn start_server_container(kind: BenchNetworkKind, engine: &Engine<'_>) -> Result<IpAddr> {
+    if kind == BenchNetworkKind::Bridge {
         let [http, iperf] = [HTTP_PORT, IPERF_PORT].map(|port| format!("--publish={port}:{port}"));
         engine.run_with(
             "box",
@@ -218,7 +229,7 @@ fn resolver_of(engine: &Engine<'_>, container: &str) -> Result<IpAddr> {
 }
 
 /// Starts nginx and iperf3.
-fn start_servers(engine: &Engine<'_>) -> Result<[Background; 2]> {
+fn start_servers(engine: &Engine<'_>) -> Result<[BackgroundProcess; 2]> {
     let netns = engine.netns_of("server")?;
     let file = directory(engine.host())?
         .join("nginx.conf")
@@ -241,9 +252,9 @@ fn start_servers(engine: &Engine<'_>) -> Result<[Background; 2]> {
     ])
 }
 
-fn serve(netns: &str, port: u16, command: &mut Command) -> Result<Background> {
+fn serve(netns: &str, port: u16, command: &mut Command) -> Result<BackgroundProcess> {
     netns::enter(command, netns)?;
-    let server = Background::start(command)?;
+    let server = BackgroundProcess::start(command)?;
     let listening = wait_for(&format!("a server on port {port}"), LIMIT, || {
         Ok(netns::listens(server.pid(), port).then_some(()))
     });

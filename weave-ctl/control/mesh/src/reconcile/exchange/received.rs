@@ -6,21 +6,21 @@ use std::sync::Arc;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::{ChannelRules, Exchange, rules};
+use super::{ChannelRules, ReconcileExchange, rules};
 use crate::channel::GossipData;
-use crate::core::{Call, Mesh};
-use crate::gossip::{Relay, TOPOLOGY};
-use crate::queue::Item;
+use crate::core::{Mesh, MeshCall};
+use crate::gossip::{RelayRule, TOPOLOGY};
+use crate::queue::QueueItem;
 use crate::reconcile::{Version, Versions, topology};
 
 impl Mesh {
     pub(super) fn on_records(
         &mut self,
-        call: &mut Call<'_>,
-        exchange: Exchange<'_>,
+        call: &mut MeshCall<'_>,
+        exchange: ReconcileExchange<'_>,
         payload: &[u8],
     ) {
-        let Exchange { conn, channel, .. } = exchange;
+        let ReconcileExchange { conn, channel, .. } = exchange;
         let from = exchange.neighbour;
 
         let changed: BTreeSet<u64> = if **channel == *TOPOLOGY {
@@ -44,7 +44,8 @@ impl Mesh {
             return self.flood(channel, changed.into_iter(), Some(conn));
         }
 
-        // Records received through a broadcast continue along its tree; others go to random neighbours.
+        // Records received through a broadcast continue along its tree; others go to random
+        // neighbours.
         let mut by_origin: BTreeMap<Option<PeerName>, BTreeSet<u64>> = BTreeMap::new();
         for key in changed {
             let request = self.requests.table.remove(&(Arc::clone(channel), key));
@@ -54,48 +55,53 @@ impl Mesh {
 
         for (origin, keys) in by_origin {
             let relay = match origin {
-                Some(origin) => Relay::Broadcast { origin },
+                Some(origin) => RelayRule::Broadcast { origin },
                 None => self.default_relay(exchange.rules, from),
             };
             if **channel == *TOPOLOGY {
                 let names = keys.into_iter().filter_map(PeerName::from_u64).collect();
-                self.relay(call, Arc::clone(channel), relay, Item::Peers(names));
+                self.relay(call, Arc::clone(channel), relay, QueueItem::Peers(names));
             } else if let Some(data) = self.gossip_for_records(call, channel, &keys) {
-                self.relay(call, Arc::clone(channel), relay, Item::Changes(data, keys));
+                self.relay(
+                    call,
+                    Arc::clone(channel),
+                    relay,
+                    QueueItem::Changes(data, keys),
+                );
             }
         }
     }
 
-    /// Forwarding rule for records that did not arrive through a broadcast: to random neighbours, which
-    /// forward them in turn, or to all peers at once.
-    fn default_relay(&self, rules: ChannelRules, from: PeerName) -> Relay {
+    /// Forwarding rule for records that did not arrive through a broadcast: to random neighbours,
+    /// which forward them in turn, or to all peers at once.
+    fn default_relay(&self, rules: ChannelRules, from: PeerName) -> RelayRule {
         if rules.forwards_by_gossip {
-            Relay::Gossip { except: from }
+            RelayRule::Gossip { except: from }
         } else {
             let origin = self.config.name;
-            Relay::Broadcast { origin }
+            RelayRule::Broadcast { origin }
         }
     }
 
     /// Forwarding rule for the new data in a neighbour's full state.
     pub(crate) fn relay_for_full_state(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         channel: &str,
         from: PeerName,
-    ) -> Relay {
+    ) -> RelayRule {
         let origin = self.requests.full_states.remove(channel);
         match (origin, rules(call.channels, channel)) {
-            (Some(origin), _) => Relay::Broadcast { origin },
+            (Some(origin), _) => RelayRule::Broadcast { origin },
             (None, Some(rules)) => self.default_relay(rules, from),
-            (None, None) => Relay::Gossip { except: from },
+            (None, None) => RelayRule::Gossip { except: from },
         }
     }
 
     /// Encodes records for neighbours that run Weave Net.
     fn gossip_for_records(
         &mut self,
-        call: &mut Call<'_>,
+        call: &mut MeshCall<'_>,
         channel: &str,
         keys: &BTreeSet<u64>,
     ) -> Option<GossipData> {
@@ -107,10 +113,10 @@ impl Mesh {
     fn on_topology_records(
         &mut self,
         now: Now,
-        exchange: Exchange<'_>,
+        exchange: ReconcileExchange<'_>,
         payload: &[u8],
     ) -> BTreeSet<u64> {
-        let Exchange { conn, channel, .. } = exchange;
+        let ReconcileExchange { conn, channel, .. } = exchange;
         let records = match topology::decode(payload) {
             Ok(records) => records,
             Err(error) => {

@@ -1,6 +1,8 @@
-//! Recorded samples of the key exchange, and of the other messages about paths (tests/data/README.md).
+//! Recorded samples of the key exchange, and of the other messages about paths
+//! (tests/data/README.md).
 //!
-//! TLS can't be replayed. So a bare TLS client sends the recorded greeting, and derives the keys as wire.md 14.2 says.
+//! TLS can't be replayed. So a bare TLS client sends the recorded greeting, and derives the keys as
+//! wire.md 14.2 says.
 
 use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
@@ -14,13 +16,13 @@ use weave_mesh::handshake::DIALECT;
 use weave_testkit::sample::Sample;
 
 use super::*;
-use crate::message::{CONTROL, Candidates, Message, Nat, PunchStep};
+use crate::message::{CONTROL, Nat, PathMessage, PunchCandidates, PunchStep};
 use crate::sleeve::Probe;
 
 /// Host 0, without any of today's code for the exchange.
-struct Initiator(ClientConnection);
+struct BareTlsInitiator(ClientConnection);
 
-impl Initiator {
+impl BareTlsInitiator {
     fn new() -> Self {
         let mut provider = tls::provider();
         provider
@@ -70,12 +72,14 @@ impl Initiator {
 #[test]
 fn the_recorded_sample_of_the_key_exchange_gives_the_same_keys() {
     let mut sample = Sample::open(&format!("protocol-{}/key-exchange", DIALECT.1));
-    let names = Names {
+    let names = ExchangeNames {
         own: name(1),
         peer: name(0),
     };
-    let (_, hello) = Handshake::initiate(names, &locked(0)).unwrap();
-    assert!(Handshake::respond(names, &locked(1), &sample.recorded("hello", &hello)).is_ok());
+    let (_, hello) = ExchangeHandshake::initiate(names, &locked(0)).unwrap();
+    assert!(
+        ExchangeHandshake::respond(names, &locked(1), &sample.recorded("hello", &hello)).is_ok()
+    );
 
     let password = "old".parse().unwrap();
     sample.check_bytes(
@@ -90,9 +94,9 @@ fn the_recorded_sample_of_the_key_exchange_gives_the_same_keys() {
         .unwrap();
 
     for (kind, credentials) in [("keys", locked(1)), ("a password", passwords(&["old"]))] {
-        let mut peer = Initiator::new();
+        let mut peer = BareTlsInitiator::new();
         let (mut responder, reply) =
-            Handshake::respond(names, &credentials, &peer.flight()).unwrap();
+            ExchangeHandshake::respond(names, &credentials, &peer.flight()).unwrap();
         peer.receive(&reply);
 
         greeting["proofs"] = json!([exchange_proof(
@@ -131,16 +135,16 @@ fn the_recorded_sample_of_the_messages_about_paths_is_only_extended() {
     let mut sample = Sample::open(&format!("protocol-{}/paths", DIALECT.1));
     let address = "192.0.2.1:6783".parse().unwrap();
     let flight = |kind| {
-        Message::Flight(Flight {
+        PathMessage::Flight(Flight {
             attempt: Hex([1; 8]),
             kind,
             records: "AAAA".to_owned(),
         })
     };
     let candidates = |step| {
-        Message::Candidates(
+        PathMessage::Candidates(
             step,
-            Candidates {
+            PunchCandidates {
                 addresses: vec![address],
                 nat: Nat::None,
             },
@@ -158,11 +162,11 @@ fn the_recorded_sample_of_the_messages_about_paths_is_only_extended() {
     sample.check_json(
         "flights",
         &[
-            Kind::Hello,
-            Kind::Reply,
-            Kind::Proof,
-            Kind::Accept,
-            Kind::Abort,
+            FlightKind::Hello,
+            FlightKind::Reply,
+            FlightKind::Proof,
+            FlightKind::Accept,
+            FlightKind::Abort,
         ]
         .map(flight),
     );
@@ -179,10 +183,10 @@ fn the_recorded_sample_of_the_messages_about_paths_is_only_extended() {
             Nat::Hidden,
         ],
     );
-    sample.check_json("probe", &Message::Probe(probe));
+    sample.check_json("probe", &PathMessage::Probe(probe));
     sample.check_json(
         "streams",
-        &[Message::StreamRequest, Message::StreamTicket(7)],
+        &[PathMessage::StreamRequest, PathMessage::StreamTicket(7)],
     );
-    sample.check_json("release", &[Message::Idle, Message::Released]);
+    sample.check_json("release", &[PathMessage::Idle, PathMessage::Released]);
 }

@@ -67,7 +67,8 @@ impl DaemonSet {
         &self.spec.template.spec
     }
 
-    /// Returns whether `kubectl apply` would remove Weave Net's containers. It removes only what it has added itself.
+    /// Returns whether `kubectl apply` would remove Weave Net's containers. It removes only what it
+    /// has added itself.
     pub(super) fn can_be_replaced_by_apply(&self) -> bool {
         let manifest = self.metadata.annotations.get(LAST_APPLIED);
         let applied = manifest.and_then(|text| serde_json::from_str::<Self>(text).ok());
@@ -145,8 +146,8 @@ impl LiveCluster {
             .filter(|pod| pod.belongs_to(DAEMON_SET) && !pod.spec.node_name.is_empty())
     }
 
-    /// Returns the names of the nodes that still run Weave Net, in the order in which they move. A node whose pod is not
-    /// ready may be cut off already, so it goes first.
+    /// Returns the names of the nodes that still run Weave Net, in the order in which they move. A
+    /// node whose pod is not ready may be cut off already, so it goes first.
     pub(super) fn nodes_with_weave_net(&self) -> Vec<&str> {
         let mut old_pods: Vec<&Pod> = self
             .daemon_pods()
@@ -160,8 +161,9 @@ impl LiveCluster {
             .collect()
     }
 
-    /// Checks that weave can run on each node that runs Weave Net. One unfit node stops the whole migration, because all
-    /// nodes share the DaemonSet: it would get weave as soon as anything deletes its pod.
+    /// Checks that weave can run on each node that runs Weave Net. One unfit node stops the whole
+    /// migration, because all nodes share the DaemonSet: it would get weave as soon as anything
+    /// deletes its pod.
     pub(super) fn check_nodes(&self) -> Outcome {
         let remaining = self.nodes_with_weave_net();
 

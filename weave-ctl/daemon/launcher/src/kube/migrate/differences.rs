@@ -1,4 +1,5 @@
-//! Differences in behaviour between Weave Net and weave, as one paragraph for each that concerns this cluster.
+//! Differences in behaviour between Weave Net and weave, as one paragraph for each that concerns
+//! this cluster.
 
 use serde_json::Value;
 use weave_kube::objects::{Container, NPC_CONTAINER, NetworkPolicy, Pod};

@@ -1,4 +1,5 @@
-//! Access to the cluster through the user's kubectl, with its configuration and its authentication plugins.
+//! Access to the cluster through the user's kubectl, with its configuration and its authentication
+//! plugins.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};

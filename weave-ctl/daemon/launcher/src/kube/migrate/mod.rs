@@ -1,8 +1,10 @@
-//! `kubectl weave migrate`: replaces Weave Net's DaemonSet from a workstation (docs/guides/migrating-kubernetes.md).
+//! `kubectl weave migrate`: replaces Weave Net's DaemonSet from a workstation
+//! (docs/guides/migrating-kubernetes.md).
 //!
-//! The command reads a `LiveCluster`, and derives from it the `Replacement` and a list of what will behave differently.
-//! Both steps are pure functions. Only `--node` and `--all` change anything, through a `Rollout`. All state is in the
-//! cluster, so an interrupted command can be run again.
+//! The command reads a `LiveCluster`, and derives from it the `ReplacementObjects` and a list of
+//! what will behave differently. Both steps are pure functions. Only `--node` and `--all` change
+//! anything, through a `Rollout`. All state is in the cluster, so an interrupted command can be run
+//! again.
 
 mod cluster;
 mod differences;
@@ -15,7 +17,7 @@ mod tests;
 
 use cluster::LiveCluster;
 use kubectl::Kubectl;
-use replacement::Replacement;
+use replacement::ReplacementObjects;
 use rollout::Rollout;
 
 use crate::{Failure, Outcome, note, out};
@@ -69,7 +71,7 @@ pub fn run(args: &MigrateArgs, kubectl_options: Vec<String>) -> Outcome {
         return Ok(());
     }
 
-    let replacement = Replacement::new(&cluster, args.image.as_deref())?;
+    let replacement = ReplacementObjects::new(&cluster, args.image.as_deref())?;
     if cluster.daemon_set.pod_spec().runs_weave_net() {
         show_differences(&cluster)?;
     }
@@ -120,7 +122,8 @@ fn select_nodes<'a>(args: &MigrateArgs, cluster: &'a LiveCluster) -> Result<Vec<
     Ok(nodes)
 }
 
-/// Returns the last line of a run that has changed nothing. `remaining` are the nodes that run Weave Net.
+/// Returns the last line of a run that has changed nothing. `remaining` are the nodes that run
+/// Weave Net.
 fn next_step(remaining: &[&str]) -> String {
     match remaining.first() {
         None => "No node runs Weave Net.".to_owned(),

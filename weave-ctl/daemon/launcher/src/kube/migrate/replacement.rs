@@ -1,7 +1,8 @@
 //! weave's objects, adapted to the DaemonSet that they replace.
 //!
-//! The new DaemonSet is the live one with Weave Net's containers exchanged for weave's. So it keeps whatever an installer or
-//! the operator has chosen: the selector, which cannot change, the nodes on which it runs, and other containers.
+//! The new DaemonSet is the live one with Weave Net's containers exchanged for weave's. So it keeps
+//! whatever an installer or the operator has chosen: the selector, which cannot change, the nodes
+//! on which it runs, and other containers.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +20,8 @@ const MANIFEST: &str = include_str!("../../../../../../contrib/kubernetes/weave.
 const ROLLBACK_MANIFEST: &str = include_str!("../../../../../../contrib/kubernetes/rollback.yaml");
 const HEADER: &str = "# Written by 'kubectl weave migrate'. Install it with that command's options --node or --all.\n";
 
-/// Variables of Weave Net that mean nothing to weave, or that the new DaemonSet expresses in another way.
+/// Variables of Weave Net that mean nothing to weave, or that the new DaemonSet expresses in
+/// another way.
 const OBSOLETE_VARIABLES: [&str; 8] = [
     "CHECKPOINT_DISABLE",
     "DB_PREFIX",
@@ -49,7 +51,7 @@ const PLACEMENT: [&str; 4] = [
 const DB_PREFIX: &str = "/weavedb/weave-net";
 
 /// All objects that a migration creates or replaces.
-pub(super) struct Replacement {
+pub(super) struct ReplacementObjects {
     /// Roles and other objects that the pods need.
     pub(super) prerequisites: Vec<Value>,
     /// DaemonSet that gives nodes back to Weave Net.
@@ -57,9 +59,9 @@ pub(super) struct Replacement {
     pub(super) daemon_set: DaemonSet,
 }
 
-impl Replacement {
-    /// Derives the objects from the live DaemonSet. If that has weave already, whoever put it there, they only complete
-    /// it. `image` replaces weave's.
+impl ReplacementObjects {
+    /// Derives the objects from the live DaemonSet. If that has weave already, whoever put it
+    /// there, they only complete it. `image` replaces weave's.
     pub(super) fn new(cluster: &LiveCluster, image: Option<&str>) -> Result<Self, Failure> {
         let live = &cluster.daemon_set;
         let mut prerequisites = parse(MANIFEST)?;
@@ -85,7 +87,8 @@ impl Replacement {
             set_image(pod, image);
         }
 
-        // Somebody may apply the printed manifest. It must not reach a node with `weave-npc` still in it.
+        // Somebody may apply the printed manifest. It must not reach a node with `weave-npc` still
+        // in it.
         if !live.can_be_replaced_by_apply() {
             daemon_set.spec.update_strategy = json!({"type": "OnDelete"});
         }
@@ -122,8 +125,8 @@ fn take_daemon_set(objects: &mut Vec<Value>) -> Result<DaemonSet, Failure> {
     serde_json::from_value(found.unwrap_or_default()).map_err(Failure::error)
 }
 
-/// Returns whether an object of weave's manifest has to be applied. Applying an empty Secret over that of Kubespray, for
-/// example, would delete the password in it.
+/// Returns whether an object of weave's manifest has to be applied. Applying an empty Secret over
+/// that of Kubespray, for example, would delete the password in it.
 fn is_needed(object: &Value, cluster: &LiveCluster) -> bool {
     let kind = object["kind"].as_str().unwrap_or_default();
     let is_supported = cluster.has_admission_policies || !kind.starts_with(ADMISSION_POLICY);
@@ -131,7 +134,8 @@ fn is_needed(object: &Value, cluster: &LiveCluster) -> bool {
     is_supported && !cluster.existing_kinds.contains(kind)
 }
 
-/// Refuses a container that doesn't run Weave Net's start script, because its settings could be anywhere.
+/// Refuses a container that doesn't run Weave Net's start script, because its settings could be
+/// anywhere.
 fn check_command(daemon: &Container) -> Outcome {
     let mut words = daemon.command.iter().chain(&daemon.args);
     if daemon.command.is_empty() || words.any(|word| word.contains("launch.sh")) {
@@ -190,7 +194,8 @@ fn rollback_for(daemon_set: &DaemonSet) -> Result<DaemonSet, Failure> {
     Ok(rollback)
 }
 
-/// Returns the live DaemonSet with weave's daemon in the place of Weave Net's. `standard` is that of weave's manifest.
+/// Returns the live DaemonSet with weave's daemon in the place of Weave Net's. `standard` is that
+/// of weave's manifest.
 fn merge(live: &DaemonSet, standard: &DaemonSet) -> Result<DaemonSet, Failure> {
     let mut merged = live.clone();
 
@@ -403,7 +408,8 @@ impl NodeDirectories {
     }
 }
 
-/// Returns the path on the node that a container sees at `inside`; `None` if that is not in a `hostPath` volume.
+/// Returns the path on the node that a container sees at `inside`; `None` if that is not in a
+/// `hostPath` volume.
 fn path_on_node(pod: &PodSpec, container: &Container, inside: &Path) -> Option<PathBuf> {
     let mount = container
         .volume_mounts

@@ -1,6 +1,7 @@
 //! The steps that change the cluster.
 //!
-//! The DaemonSet has the update strategy `OnDelete` for as long as a node runs Weave Net, so that only the chosen nodes move.
+//! The DaemonSet has the update strategy `OnDelete` for as long as a node runs Weave Net, so that
+//! only the chosen nodes move.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use weave_kube::objects::{DAEMON_SET, Pod, PodSpec};
 
 use super::cluster::LiveCluster;
 use super::kubectl::Kubectl;
-use super::replacement::Replacement;
+use super::replacement::ReplacementObjects;
 use super::{NAMESPACE, list};
 use crate::{Failure, Outcome, note};
 
@@ -21,7 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// Time for which a pod has to stay ready. One that fails at its start can look ready for a moment.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time for which Weave Net goes on after its pod has been deleted, if it ignores SIGTERM. weave's pod starts meanwhile.
+/// Time for which Weave Net goes on after its pod has been deleted, if it ignores SIGTERM. weave's
+/// pod starts meanwhile.
 const OVERLAP_SECONDS: u32 = 5;
 /// Reasons why a container waits that don't pass by themselves.
 const FAILURES: [&str; 5] = [
@@ -38,11 +40,12 @@ pub(super) struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
-    /// Installs the `replacement`, and moves these nodes. Steps that an earlier run has taken change nothing.
+    /// Installs the `replacement`, and moves these nodes. Steps that an earlier run has taken
+    /// change nothing.
     pub(super) fn run(
         &self,
         cluster: &LiveCluster,
-        replacement: &Replacement,
+        replacement: &ReplacementObjects,
         nodes: &[&str],
     ) -> Outcome {
         self.install(cluster, replacement)?;
@@ -73,14 +76,15 @@ impl Rollout<'_> {
     }
 
     /// Creates all objects. No pod of Weave Net is replaced yet.
-    fn install(&self, cluster: &LiveCluster, replacement: &Replacement) -> Outcome {
+    fn install(&self, cluster: &LiveCluster, replacement: &ReplacementObjects) -> Outcome {
         let mut objects = replacement.prerequisites.clone();
         objects.push(json!(replacement.rollback));
         let objects = json!({"apiVersion": "v1", "kind": "List", "items": objects});
         self.kubectl
             .run_with_input(&["apply", "--filename=-"], &objects.to_string())?;
 
-        // These pods have weave's image. So each node has downloaded it, and has run it, before Weave Net is touched.
+        // These pods have weave's image. So each node has downloaded it, and has run it, before
+        // Weave Net is touched.
         note("Checking that weave's image runs on all nodes");
         self.restart_failed_rollback_pods()?;
         if let Err(failure) = self.wait_ready(ROLLBACK_DAEMON_SET, &cluster.nodes_with_weave_net())
@@ -102,7 +106,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Deletes the pods that an earlier run has left in a failed state. They would wait minutes before they try again.
+    /// Deletes the pods that an earlier run has left in a failed state. They would wait minutes
+    /// before they try again.
     fn restart_failed_rollback_pods(&self) -> Outcome {
         self.wait_for_controller(ROLLBACK_DAEMON_SET)?;
 
@@ -132,7 +137,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Waits for each node whose pod of Weave Net is gone or is ending, so that two nodes are never cut off at once.
+    /// Waits for each node whose pod of Weave Net is gone or is ending, so that two nodes are never
+    /// cut off at once.
     fn wait_for_earlier_moves(&self) -> Outcome {
         let mut old_pods = self.pods_of(DAEMON_SET)?;
         old_pods.retain(|pod| pod.spec.needs_migration());
@@ -150,7 +156,8 @@ impl Rollout<'_> {
         self.wait_ready(DAEMON_SET, &nodes)
     }
 
-    /// Deletes a node's pod so that weave's starts while Weave Net still runs. weave waits for the daemon to end.
+    /// Deletes a node's pod so that weave's starts while Weave Net still runs. weave waits for the
+    /// daemon to end.
     fn delete_weave_net_pod(&self, node: &str) -> Outcome {
         let pods = self.pods_of(DAEMON_SET)?;
         let Some(pod) = pods
@@ -160,8 +167,8 @@ impl Rollout<'_> {
             return Ok(());
         };
 
-        // The first request tells the kubelet when to kill the containers. The second removes the object at once, for
-        // which the DaemonSet's controller waits.
+        // The first request tells the kubelet when to kill the containers. The second removes the
+        // object at once, for which the DaemonSet's controller waits.
         let delete = [
             "delete",
             "pod",
@@ -177,7 +184,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Waits until the controller has seen the latest change of a DaemonSet, and so creates pods from its new template.
+    /// Waits until the controller has seen the latest change of a DaemonSet, and so creates pods
+    /// from its new template.
     fn wait_for_controller(&self, daemon_set: &str) -> Outcome {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -311,7 +319,8 @@ fn check_for_failures(pods: &[Pod]) -> Outcome {
     Ok(())
 }
 
-/// Returns why a container of the pod cannot start: the end of its log if it has crashed, or else the kubelet's message.
+/// Returns why a container of the pod cannot start: the end of its log if it has crashed, or else
+/// the kubelet's message.
 fn failure_of(pod: &Pod) -> Option<&str> {
     let failed = pod.status.container_statuses.iter().find(|status| {
         FAILURES

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::cluster::{LAST_APPLIED, LiveCluster};
 use super::differences;
-use super::replacement::Replacement;
+use super::replacement::ReplacementObjects;
 
 /// A cluster with Weave Net, as the API server returns it.
 struct Installation {
@@ -163,7 +163,7 @@ impl Installation {
 
     /// Returns the objects that the command prints. The last two are the DaemonSets.
     fn printed(&self) -> Vec<Value> {
-        let replacement = Replacement::new(&self.cluster(), None).unwrap();
+        let replacement = ReplacementObjects::new(&self.cluster(), None).unwrap();
         serde_saphyr::from_multiple(&replacement.to_yaml().unwrap()).unwrap()
     }
 
@@ -202,7 +202,7 @@ impl Installation {
         let cluster = self.cluster();
         let outcome = cluster
             .check_nodes()
-            .and_then(|()| Replacement::new(&cluster, None))
+            .and_then(|()| ReplacementObjects::new(&cluster, None))
             .and_then(|_| differences::find(&cluster));
 
         outcome.unwrap_err().text

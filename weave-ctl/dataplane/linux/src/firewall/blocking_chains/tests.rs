@@ -7,7 +7,8 @@ use serde_json::json;
 use super::*;
 use crate::testing::{ip, new_host};
 
-/// Rules of a forward chain with the policy "drop", and whether the chain drops traffic between containers.
+/// Rules of a forward chain with the policy "drop", and whether the chain drops traffic between
+/// containers.
 const FORWARD: [(&str, bool); 9] = [
     ("ct state established accept", true),
     ("iifname \"weave\" accept", false),
@@ -42,11 +43,11 @@ const INPUT: [(&str, bool); 5] = [
 async fn blocking_chains_are_found_and_the_remedy_works() {
     let nl = new_host().await;
     let ns = nl.ns();
-    let traffic = Traffic {
+    let traffic = AcceptedTraffic {
         bridge: "weave".to_owned(),
         dns: Some(53),
         dns_bridges: ["weave".to_owned()].into(),
-        ..Traffic::default()
+        ..AcceptedTraffic::default()
     };
 
     let forward = FORWARD.iter().map(|case| ("forward", case));
@@ -81,9 +82,9 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
 #[ignore = "needs root"]
 async fn only_chains_of_other_programs_are_reported() {
     let nl = new_host().await;
-    let traffic = Traffic {
+    let traffic = AcceptedTraffic {
         bridge: "weave".to_owned(),
-        ..Traffic::default()
+        ..AcceptedTraffic::default()
     };
 
     let table = |name| {
@@ -103,8 +104,8 @@ async fn only_chains_of_other_programs_are_reported() {
     );
 }
 
-/// Rules of a forward chain with the policy "drop", and the directions in which the chain drops traffic between an
-/// exposed subnet and another machine.
+/// Rules of a forward chain with the policy "drop", and the directions in which the chain drops
+/// traffic between an exposed subnet and another machine.
 const ROUTED: [(&str, &[&str]); 9] = [
     ("iifname \"weave\" accept", &["to"]),
     ("oifname \"weave\" accept", &["from"]),
@@ -176,7 +177,8 @@ async fn blocked_ipv6_traffic_of_exposed_subnets_is_found_and_the_remedy_works()
     }
 }
 
-/// Checks cases like [`ROUTED`] in a table of `family`. `setting` turns forwarding on for the `exposed` address.
+/// Checks cases like [`ROUTED`] in a table of `family`. `setting` turns forwarding on for the
+/// `exposed` address.
 async fn check_routed(
     family: &str,
     exposed: &str,
@@ -194,9 +196,9 @@ async fn check_routed(
         ip(ns, args).await;
     }
 
-    let traffic = Traffic {
+    let traffic = AcceptedTraffic {
         bridge: "weave".to_owned(),
-        ..Traffic::default()
+        ..AcceptedTraffic::default()
     };
     let forward = async |value: &'static str| {
         ns.run(move || std::fs::write(format!("/proc/sys/net/{setting}"), value).unwrap())

@@ -9,7 +9,7 @@ use weave_linux::Mac;
 use super::{Datapath, DatapathError, is_local};
 use crate::backend::{Backend, LearntMac};
 use crate::fastdp::attach::Hook;
-use crate::forwarding::Tables;
+use crate::forwarding::ForwardingTables;
 
 impl Backend for Datapath {
     fn add_vxlan(&mut self, name: &str, ifindex: u32, port: u16) -> anyhow::Result<()> {
@@ -34,8 +34,9 @@ impl Backend for Datapath {
         &self.vxlans
     }
 
-    /// Sets the TAP through which frames of peers on sleeve are exchanged with userspace. To be called before
-    /// the TAP becomes a port of the bridge, because the program adds a prefix to each frame.
+    /// Sets the TAP through which frames of peers on sleeve are exchanged with userspace. To be
+    /// called before the TAP becomes a port of the bridge, because the program adds a prefix to
+    /// each frame.
     fn set_sleeve(&mut self, name: &str, ifindex: u32) -> anyhow::Result<()> {
         let wanted = Some((name.to_owned(), ifindex));
         if self.sleeve == wanted {
@@ -66,16 +67,18 @@ impl Backend for Datapath {
         Ok(self.maps.peers()?)
     }
 
-    /// Writes next hops, broadcast trees and permitted senders. If a peer has a new short ID, its MAC
-    /// addresses move to that ID. The addresses of removed peers are removed. The traffic counters of all
-    /// these short IDs are reset.
-    fn apply(&mut self, tables: &Tables) -> anyhow::Result<()> {
+    /// Writes next hops, broadcast trees and permitted senders. If a peer has a new short ID, its
+    /// MAC addresses move to that ID. The addresses of removed peers are removed. The traffic
+    /// counters of all these short IDs are reset.
+    fn apply(&mut self, tables: &ForwardingTables) -> anyhow::Result<()> {
         if let Some(name) = tables.own_name {
             self.config.bridge_mac = name.to_bytes();
             self.set_flag(Config::SHARES_TREE, tables.shares_tree)?;
         }
 
-        // Remove the former peer's addresses from a short ID before the ID is routed to another peer. An error is reported only at the end, so that the next hops are written in any case.
+        // Remove the former peer's addresses from a short ID before the ID is routed to another
+        // peer. An error is reported only at the end, so that the next hops are written in any
+        // case.
         self.allowed.set_hosts(tables);
         let allowed = self.write_allowed();
 
@@ -102,7 +105,7 @@ impl Backend for Datapath {
 
     fn stop(&mut self) -> anyhow::Result<()> {
         self.set_enabled(false)?;
-        self.apply(&Tables::default())
+        self.apply(&ForwardingTables::default())
     }
 
     fn next_hops(&self) -> anyhow::Result<BTreeMap<u32, NextHop>> {

@@ -8,7 +8,8 @@ use super::{Datapath, DatapathError};
 use crate::fastdp::attach::{self, Hook};
 
 impl Datapath {
-    /// Attaches the program of [`Hook::Gate`], [`Hook::FromGateway`] or [`Hook::ToGateway`] to a device.
+    /// Attaches the program of [`Hook::Gate`], [`Hook::FromGateway`] or [`Hook::ToGateway`] to a
+    /// device.
     ///
     /// # Errors
     /// If the kernel refuses to load or attach the program, for example because the device is gone.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::time::ClockId;
 use weave_common::host_ip;
-use weave_common::multicast::{Listener, MAX_LISTENERS};
+use weave_common::multicast::{GroupListenerKey, MAX_LISTENERS};
 
 use super::{Datapath, DatapathError};
 use crate::fastdp::attach::{self, Hook};
@@ -15,8 +15,8 @@ use crate::fastdp::attach::{self, Hook};
 const LISTENERS_LEASE: Duration = Duration::from_millis(1500);
 
 impl Datapath {
-    /// Sets the multicast groups of ports (by interface index) and neighbours (by short ID). Those that are not listed, or
-    /// for which the map has no room, get all groups.
+    /// Sets the multicast groups of ports (by interface index) and neighbours (by short ID). Those
+    /// that are not listed, or for which the map has no room, get all groups.
     ///
     /// # Errors
     /// If a BPF map cannot be updated, or the filter cannot be attached to a port.
@@ -26,8 +26,9 @@ impl Datapath {
         neighbours: &BTreeMap<u32, BTreeSet<IpAddr>>,
     ) -> Result<(), DatapathError> {
         let mut wanted = BTreeMap::new();
-        for (kind, lists) in [(Listener::PORT, ports), (0, neighbours)] {
-            // Each kind has half of the map, in which old and new entries must fit at once. Short lists come first.
+        for (kind, lists) in [(GroupListenerKey::PORT, ports), (0, neighbours)] {
+            // Each kind has half of the map, in which old and new entries must fit at once. Short
+            // lists come first.
             let mut lists: Vec<_> = lists.iter().collect();
             let end = wanted.len() + MAX_LISTENERS as usize / 4;
             lists.sort_by_key(|(_, groups)| groups.len());
@@ -39,8 +40,8 @@ impl Datapath {
                         .iter()
                         .copied()
                         .map(host_ip)
-                        .chain([Listener::COMPLETE]);
-                    wanted.extend(groups.map(|group| (Listener { group, behind }, 1)));
+                        .chain([GroupListenerKey::COMPLETE]);
+                    wanted.extend(groups.map(|group| (GroupListenerKey { group, behind }, 1)));
                 }
             }
         }
@@ -55,7 +56,8 @@ impl Datapath {
         self.confirm_listeners()
     }
 
-    /// Attaches [`Hook::ToPort`]. If that fails, the container has ended, or gets all groups until the next call.
+    /// Attaches [`Hook::ToPort`]. If that fails, the container has ended, or gets all groups until
+    /// the next call.
     pub(super) fn filter_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         if !self.filtered.contains(&ifindex)
             && let Some(name) = self.ports.get(&ifindex).cloned()

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_common::{MacEntry, MacKey, Source};
+use weave_common::{MacEntry, MacKey, PortSources};
 
 use super::{Datapath, DatapathError, is_local};
-use crate::fastdp::attach::{self, Hook, Mode};
+use crate::fastdp::attach::{self, AttachMode, Hook};
 use crate::fastdp::loader::HostNat;
 use crate::fastdp::netkit;
 
@@ -13,13 +13,15 @@ impl Datapath {
     /// Attaches the program to the host end of a container's interface.
     ///
     /// # Errors
-    /// If the kernel refuses to load or attach a program, for example because the interface is gone.
+    /// If the kernel refuses to load or attach a program, for example because the interface is
+    /// gone.
     pub fn add_port(&mut self, name: &str, ifindex: u32) -> Result<(), DatapathError> {
         if self.ports.get(&ifindex).is_some_and(|known| known == name) {
             return Ok(());
         }
 
-        if self.mode == Mode::Tcx && !attach::link_pin(&self.bpf_dir, Hook::Port, ifindex).exists()
+        if self.mode == AttachMode::Tcx
+            && !attach::link_pin(&self.bpf_dir, Hook::Port, ifindex).exists()
         {
             attach::attach_filter(self.program(Hook::Port)?, Hook::Port, name)?;
             self.unlinked.insert(ifindex);
@@ -33,7 +35,8 @@ impl Datapath {
             self.filter_port(ifindex)?;
         }
 
-        // The program of an earlier daemon may use maps that nobody updates any more, so replace it at once.
+        // The program of an earlier daemon may use maps that nobody updates any more, so replace it
+        // at once.
         if !self.unlinked.contains(&ifindex)
             || attach::link_pin(&self.bpf_dir, Hook::Netkit, ifindex).exists()
         {
@@ -43,7 +46,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Attaches the programs that count flows to a secondary port. [`attach::remove_filter`] removes them.
+    /// Attaches the programs that count flows to a secondary port. [`attach::remove_filter`]
+    /// removes them.
     ///
     /// # Errors
     /// Same as [`Self::add_port`].
@@ -77,11 +81,13 @@ impl Datapath {
         self.attach(Hook::Netkit, name, ifindex)
     }
 
-    /// Creates the TCX link of one new port, so that many containers can start at the same time without waiting for it.
-    /// Does nothing if ports were added since the last call: more are likely to follow.
+    /// Creates the TCX link of one new port, so that many containers can start at the same time
+    /// without waiting for it. Does nothing if ports were added since the last call: more are
+    /// likely to follow.
     ///
     /// # Errors
-    /// If the kernel refuses to load or attach a program, for example because the interface is gone.
+    /// If the kernel refuses to load or attach a program, for example because the interface is
+    /// gone.
     pub fn link_next_port(&mut self) -> Result<(), DatapathError> {
         if std::mem::take(&mut self.has_new_ports) {
             return Ok(());
@@ -95,21 +101,21 @@ impl Datapath {
         };
 
         self.attach(Hook::Port, &name, ifindex)?;
-        if self.mode == Mode::Tcx {
+        if self.mode == AttachMode::Tcx {
             attach::remove_filter_of(Hook::Port, &name);
         }
         self.link_netkit(&name, ifindex)
     }
 
-    /// Sets the permitted source addresses of a container's interface, or `None` to permit all. Also records the
-    /// container's MAC address as local.
+    /// Sets the permitted source addresses of a container's interface, or `None` to permit all.
+    /// Also records the container's MAC address as local.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
     pub fn set_source(
         &mut self,
         ifindex: u32,
-        source: Option<Source>,
+        source: Option<PortSources>,
     ) -> Result<(), DatapathError> {
         if self.sources().get(&ifindex) == source.as_ref() {
             return Ok(());
@@ -117,8 +123,8 @@ impl Datapath {
 
         self.maps.set_source(ifindex, source)?;
         if let Some(source) = source {
-            // The address is registered before the container sends the first frame, so that no other peer can
-            // claim it.
+            // The address is registered before the container sends the first frame, so that no
+            // other peer can claim it.
             self.maps
                 .set_mac(MacKey::new(source.mac), Some(self.maps.local_mac(ifindex)))?;
         }
@@ -142,7 +148,8 @@ impl Datapath {
         self.isolate_port(name, ifindex)
     }
 
-    /// Sets whether a container's interface has a bandwidth limit, whose queues its frames must not bypass.
+    /// Sets whether a container's interface has a bandwidth limit, whose queues its frames must not
+    /// bypass.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
@@ -167,18 +174,21 @@ impl Datapath {
         self.maps.limited.written().keys()
     }
 
-    /// Returns the permitted source addresses by interface index. Interfaces without restriction are absent.
+    /// Returns the permitted source addresses by interface index. Interfaces without restriction
+    /// are absent.
     #[must_use]
-    pub fn sources(&self) -> &BTreeMap<u32, Source> {
+    pub fn sources(&self) -> &BTreeMap<u32, PortSources> {
         self.maps.sources()
     }
 
-    /// Detaches the programs from a container's interface, and removes its map entries and the MAC addresses behind it.
+    /// Detaches the programs from a container's interface, and removes its map entries and the MAC
+    /// addresses behind it.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
     pub fn remove_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
-        // An interface that vanished before its program was attached has only a source, with its MAC address.
+        // An interface that vanished before its program was attached has only a source, with its
+        // MAC address.
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
 
         self.set_source(ifindex, None)?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weave_common::Config;
 use weave_linux::xfrm;
 
-use super::{Datapath, DatapathError, Underlay};
+use super::{AttachedUnderlay, Datapath, DatapathError};
 use crate::fastdp::attach::{self, Hook};
 use crate::fastdp::loader;
 use crate::fastdp::xdp;
@@ -14,7 +14,8 @@ impl Datapath {
     /// Adds an underlay interface, on which VXLAN packets arrive.
     ///
     /// # Errors
-    /// If a program cannot be loaded, the tc program cannot be attached, or the configuration cannot be written.
+    /// If a program cannot be loaded, the tc program cannot be attached, or the configuration
+    /// cannot be written.
     pub fn add_underlay(
         &mut self,
         name: &str,
@@ -37,7 +38,7 @@ impl Datapath {
             "Underlay interface attached"
         );
 
-        let underlay = Underlay {
+        let underlay = AttachedUnderlay {
             name: name.to_owned(),
             mtu,
             xdp,
@@ -47,10 +48,12 @@ impl Datapath {
         self.relay_in_xdp()
     }
 
-    /// Attaches or detaches the program that keeps unencrypted VXLAN from leaving by an underlay interface.
+    /// Attaches or detaches the program that keeps unencrypted VXLAN from leaving by an underlay
+    /// interface.
     ///
     /// # Errors
-    /// If the kernel refuses to load or attach a program, for example because the interface is gone.
+    /// If the kernel refuses to load or attach a program, for example because the interface is
+    /// gone.
     pub fn guard_underlay(&mut self, ifindex: u32, on: bool) -> Result<(), DatapathError> {
         let to_change = self
             .underlays
@@ -92,8 +95,8 @@ impl Datapath {
     /// Attaches the XDP program of an underlay interface again.
     ///
     /// # Errors
-    /// If the program cannot be loaded, or the configuration cannot be written. A failure to attach only leaves
-    /// XDP off.
+    /// If the program cannot be loaded, or the configuration cannot be written. A failure to attach
+    /// only leaves XDP off.
     pub fn reattach_xdp(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         let Some(name) = self
             .underlays
@@ -122,8 +125,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Enables relaying in XDP if all underlay interfaces permit it, because the setting applies to all
-    /// interfaces.
+    /// Enables relaying in XDP if all underlay interfaces permit it, because the setting applies to
+    /// all interfaces.
     fn relay_in_xdp(&mut self) -> Result<(), DatapathError> {
         let relays = !self.underlays.is_empty()
             && self.underlays.values().all(|underlay| underlay.xdp.relays);
@@ -132,7 +135,7 @@ impl Datapath {
 
     /// Returns the underlay interfaces, by index.
     #[must_use]
-    pub fn underlays(&self) -> &BTreeMap<u32, Underlay> {
+    pub fn underlays(&self) -> &BTreeMap<u32, AttachedUnderlay> {
         &self.underlays
     }
 }

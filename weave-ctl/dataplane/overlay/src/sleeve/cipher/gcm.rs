@@ -1,5 +1,5 @@
-//! AES-256-GCM for one direction of one connection (wire.md 6.3). On processors with instructions for it, it is several
-//! times as fast as XSalsa20-Poly1305. Packets have the same layout.
+//! AES-256-GCM for one direction of one connection (wire.md 6.3). On processors with instructions
+//! for it, it is several times as fast as XSalsa20-Poly1305. Packets have the same layout.
 
 use std::sync::{PoisonError, RwLock};
 
@@ -12,8 +12,8 @@ use super::TAG_LEN;
 
 /// Salt of the key derivation.
 const SALT: &[u8] = b"weave sleeve aes-gcm";
-/// Number of low bits of the packet number that share a key. The other bits are the epoch, which selects the key. One
-/// GCM key should not protect more than 2^23 packets (RFC 9001 section 6.6).
+/// Number of low bits of the packet number that share a key. The other bits are the epoch, which
+/// selects the key. One GCM key should not protect more than 2^23 packets (RFC 9001 section 6.6).
 const EPOCH_SHIFT: u32 = 23;
 
 /// Returns whether this processor has instructions for AES-GCM.
@@ -30,14 +30,14 @@ pub fn has_aes_instructions() -> bool {
 type EpochKey = (u64, Box<LessSafeKey>);
 
 /// Encrypts or decrypts the packets of one direction.
-pub(crate) struct Gcm {
+pub(crate) struct GcmCipher {
     session: SessionKey,
     sender_outbound: bool,
     /// Latest epoch and its key, for each value of the packet number's highest bit (DF).
     latest: [RwLock<Option<EpochKey>>; 2],
 }
 
-impl Gcm {
+impl GcmCipher {
     /// Creates the cipher. `sender_outbound`: the sender of the packets has dialled the connection.
     pub(crate) fn new(session: &SessionKey, sender_outbound: bool) -> Self {
         Self {
@@ -47,8 +47,8 @@ impl Gcm {
         }
     }
 
-    /// Encrypts `data` in place, and returns the tag; `None` only for gigabytes of data. Each packet number must be used
-    /// only once.
+    /// Encrypts `data` in place, and returns the tag; `None` only for gigabytes of data. Each
+    /// packet number must be used only once.
     pub(crate) fn seal(&self, number: u64, data: &mut [u8]) -> Option<[u8; TAG_LEN]> {
         let tag = self.with_key(number, |key, nonce| {
             key.seal_in_place_separate_tag(nonce, Aad::empty(), data)
@@ -73,7 +73,8 @@ impl Gcm {
         Some(Box::new(LessSafeKey::new(key.into())))
     }
 
-    /// Calls `apply` with key and nonce of a packet. Neither forged nor replayed packets displace the latest key.
+    /// Calls `apply` with key and nonce of a packet. Neither forged nor replayed packets displace
+    /// the latest key.
     fn with_key<T>(
         &self,
         number: u64,
@@ -109,8 +110,8 @@ mod tests {
 
     use super::*;
 
-    fn cipher(sender_outbound: bool) -> Gcm {
-        Gcm::new(&SessionKey::new([7; 32]), sender_outbound)
+    fn cipher(sender_outbound: bool) -> GcmCipher {
+        GcmCipher::new(&SessionKey::new([7; 32]), sender_outbound)
     }
 
     /// The expected bytes were computed with OpenSSL.

@@ -11,12 +11,12 @@ use weave_mesh::secrets::with_wiped_stack;
 pub(crate) const TAG_LEN: usize = 16;
 
 /// Encrypts or decrypts the packets of one direction.
-pub(crate) struct Cipher {
+pub(crate) struct SecretboxCipher {
     secretbox: Box<XSalsa20Poly1305>,
     sender_outbound: bool,
 }
 
-impl Cipher {
+impl SecretboxCipher {
     /// Creates the cipher. `sender_outbound`: the sender of the packets has dialled the connection.
     pub(crate) fn new(key: &SessionKey, sender_outbound: bool) -> Self {
         Self {
@@ -56,8 +56,8 @@ mod tests {
 
     use super::*;
 
-    /// Test vectors of wire.md B.2: session key, direction, packet number, tag and ciphertext of the
-    /// heartbeat of wire.md 6.2.
+    /// Test vectors of wire.md B.2: session key, direction, packet number, tag and ciphertext of
+    /// the heartbeat of wire.md 6.2.
     #[test]
     fn heartbeats_match_the_test_vectors() {
         let key = unhex("571792dbfe9aa4f179b16d315ffec7ad5f7229afd4ddb2d80ccb5e5bd2e1b114");
@@ -82,7 +82,7 @@ mod tests {
         ];
         let key = SessionKey::new(key.try_into().unwrap());
         for (sender_outbound, number, expected) in sealed {
-            let cipher = Cipher::new(&key, sender_outbound);
+            let cipher = SecretboxCipher::new(&key, sender_outbound);
             let mut data = record.clone();
             let tag = cipher.seal(number, &mut data).unwrap();
             assert_eq!([&tag, &data[..]].concat(), unhex(expected));

@@ -7,7 +7,11 @@ use super::*;
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_neighbour_hands_over_only_floods_of_other_hosts_and_only_in_a_partial_mesh() {
-    let (a, b, c) = (Host::new(1).await, Host::new(2).await, Host::new(3).await);
+    let (a, b, c) = (
+        SleeveHost::new(1).await,
+        SleeveHost::new(2).await,
+        SleeveHost::new(3).await,
+    );
     a.connect(&b, 1, true).await;
     b.connect(&c, 2, true).await;
 

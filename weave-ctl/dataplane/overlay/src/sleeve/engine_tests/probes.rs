@@ -3,10 +3,10 @@
 use weave_paths::TrafficSource;
 
 use super::*;
-use crate::sleeve::{Probe, Route, Transport};
+use crate::sleeve::{Probe, SleeveRoute, SleeveTransport};
 
-impl Host {
-    async fn probe(&self, id: SessionId, route: Route, probe: Probe) {
+impl SleeveHost {
+    async fn probe(&self, id: SessionId, route: SleeveRoute, probe: Probe) {
         let engine = Arc::clone(&self.engine);
         self.ns
             .run(move || engine.probe(id, route, None, None, probe))
@@ -15,7 +15,7 @@ impl Host {
             .unwrap();
     }
 
-    async fn wait_probe(&self, id: SessionId, route: Route) {
+    async fn wait_probe(&self, id: SessionId, route: SleeveRoute) {
         let event = (id, PathEvent::Probe(Probe::default(), route));
         self.wait_for("a probe", |host| {
             host.events.lock().unwrap().contains(&event)
@@ -27,9 +27,9 @@ impl Host {
         let relays = relays
             .iter()
             .map(|(host, conn)| (host.name, SessionId::Connection(ConnId(*conn))));
-        self.engine.set_tables(Tables {
+        self.engine.set_tables(SleeveTables {
             relays: relays.collect(),
-            ..Tables::default()
+            ..SleeveTables::default()
         });
     }
 }
@@ -42,16 +42,17 @@ fn padded(mtu: u16) -> Probe {
 }
 
 /// Gives two hosts a session without a direct path.
-fn add_session(a: &Host, b: &Host, serial: u8) -> SessionId {
+fn add_session(a: &SleeveHost, b: &SleeveHost, serial: u8) -> SessionId {
     let id = SessionId::Exchange(serial.into());
-    let session_id =
-        |host: &Host| PeerName::from_u64(host.name.as_u64() + 256 * u64::from(serial)).unwrap();
+    let session_id = |host: &SleeveHost| {
+        PeerName::from_u64(host.name.as_u64() + 256 * u64::from(serial)).unwrap()
+    };
 
     for (host, remote) in [(a, b), (b, a)] {
         let connection = SleeveConnection {
             id,
             remote: remote.name,
-            session: Some(Session {
+            session: Some(SleeveEncryption {
                 key: SessionKey::new([serial; 32]),
                 outbound: host.name < remote.name,
                 aes_gcm: true,
@@ -63,12 +64,12 @@ fn add_session(a: &Host, b: &Host, serial: u8) -> SessionId {
         let state = PathState {
             local: Ipv4Addr::UNSPECIFIED.into(),
             remote: None,
-            limits: Limits {
+            limits: SleeveLimits {
                 mtu: 1414,
                 max_payload: 1472,
                 fragmentation: false,
             },
-            transport: Transport::Relay,
+            transport: SleeveTransport::Relay,
         };
         host.engine.add(connection, state);
     }
@@ -80,7 +81,7 @@ fn add_session(a: &Host, b: &Host, serial: u8) -> SessionId {
 #[ignore = "needs root"]
 async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
     for (ipv6, sealed) in [(false, false), (true, true)] {
-        let headers = Headers { ipv6, sealed };
+        let headers = SleeveHeaders { ipv6, sealed };
         let (a, mut b) = pair_over(headers).await;
         let [near, far] = [1, 2].map(|end| SocketAddr::new(underlay_address(ipv6, 1, end), PORT));
 
@@ -93,11 +94,11 @@ async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
 
         let id = SessionId::Connection(ConnId(1));
         let mtu = 1500 - headers.mtu_overhead();
-        a.probe(id, Route::Udp(far), padded(mtu)).await;
-        b.wait_probe(id, Route::Udp(near)).await;
+        a.probe(id, SleeveRoute::Udp(far), padded(mtu)).await;
+        b.wait_probe(id, SleeveRoute::Udp(near)).await;
         assert!(a.events.lock().unwrap().is_empty());
 
-        a.probe(id, Route::Udp(far), padded(mtu + 1)).await;
+        a.probe(id, SleeveRoute::Udp(far), padded(mtu + 1)).await;
         a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 }))
             .await;
     }
@@ -106,18 +107,18 @@ async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_stream_carries_the_probes_of_successive_sessions() {
-    let a = Host::new(1).await;
-    let b = Host::new(2).await;
+    let a = SleeveHost::new(1).await;
+    let b = SleeveHost::new(2).await;
     let peer = a.engine.peer(b.name);
 
     for serial in [1, 2] {
         let id = add_session(&a, &b, serial);
-        a.probe(id, Route::Tcp, padded(0)).await;
+        a.probe(id, SleeveRoute::Tcp, padded(0)).await;
 
         let mut bytes = Vec::new();
         peer.stream.take(&mut bytes).await;
         b.engine.receive(a.name, &mut bytes);
-        b.wait_probe(id, Route::Tcp).await;
+        b.wait_probe(id, SleeveRoute::Tcp).await;
         a.engine.remove(id);
     }
 
@@ -127,17 +128,18 @@ async fn a_stream_carries_the_probes_of_successive_sessions() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn relayed_probes_are_not_traffic_and_do_not_loop() {
-    let a = Host::new(1).await;
-    let b = Host::new(2).await;
-    let relay = Host::new(3).await;
+    let a = SleeveHost::new(1).await;
+    let b = SleeveHost::new(2).await;
+    let relay = SleeveHost::new(3).await;
     a.connect(&relay, 1, true).await;
     relay.connect(&b, 2, true).await;
     a.set_relays(&[(&relay, 1)]);
     relay.set_relays(&[(&b, 2)]);
 
     let id = add_session(&a, &b, 1);
-    a.probe(id, Route::Relay(relay.name), padded(1414)).await;
-    b.wait_probe(id, Route::Relay(relay.name)).await;
+    a.probe(id, SleeveRoute::Relay(relay.name), padded(1414))
+        .await;
+    b.wait_probe(id, SleeveRoute::Relay(relay.name)).await;
 
     for (host, peer) in [
         (&a, &relay),
@@ -154,8 +156,8 @@ async fn relayed_probes_are_not_traffic_and_do_not_loop() {
         assert_eq!(sample.sent_packets + sample.received_packets, 0);
     }
 
-    let second = Host::new(4).await;
-    let third = Host::new(5).await;
+    let second = SleeveHost::new(4).await;
+    let third = SleeveHost::new(5).await;
     let circle = [
         (&relay, &second, 3),
         (&second, &third, 4),
@@ -166,7 +168,7 @@ async fn relayed_probes_are_not_traffic_and_do_not_loop() {
         host.set_relays(&[(&b, conn)]);
     }
 
-    a.probe(id, Route::Relay(relay.name), padded(0)).await;
+    a.probe(id, SleeveRoute::Relay(relay.name), padded(0)).await;
     relay
         .wait_for("the hop limit", |_| {
             circle
@@ -179,9 +181,9 @@ async fn relayed_probes_are_not_traffic_and_do_not_loop() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn floods_through_a_relay_are_traffic_only_for_the_relay() {
-    let a = Host::new(1).await;
-    let b = Host::new(2).await;
-    let relay = Host::new(3).await;
+    let a = SleeveHost::new(1).await;
+    let b = SleeveHost::new(2).await;
+    let relay = SleeveHost::new(3).await;
     a.connect(&relay, 1, true).await;
 
     let id = add_session(&a, &b, 1);
@@ -189,10 +191,10 @@ async fn floods_through_a_relay_are_traffic_only_for_the_relay() {
         from: None,
         hops: vec![(b.name, NextHop::Sleeve(id))],
     };
-    a.engine.set_tables(Tables {
+    a.engine.set_tables(SleeveTables {
         relays: [(b.name, SessionId::Connection(ConnId(1)))].into(),
         floods: [(a.name, tree)].into(),
-        ..Tables::default()
+        ..SleeveTables::default()
     });
     a.ip("link set sleeve up").await;
 
@@ -200,7 +202,7 @@ async fn floods_through_a_relay_are_traffic_only_for_the_relay() {
     a.command("ping", &format!("-c 1 -W 0.1 {}", b.address()))
         .await;
 
-    let sent = |peer: &Host| {
+    let sent = |peer: &SleeveHost| {
         let sample = a.engine.meter().take(TrafficSource::Sleeve(peer.name));
         sample.unwrap().sent_packets
     };

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use weave_api_types::v1::networks::{CreatedNetwork, NetworkInfo};
 use weave_types::address::Cidr;
 
-use super::{Network, delete, users};
+use super::{InspectedNetwork, delete, users};
 use crate::client::{self, DockerError};
 use crate::plugin::listing::BRIDGE;
 use crate::plugin::options::{MTU, TRUSTED_INTERFACES};
@@ -14,12 +14,12 @@ use crate::plugin::record::PluginRecord;
 
 /// Network that Docker already has.
 #[derive(Debug, Deserialize)]
-pub struct Existing {
+pub struct ExistingDockerNetwork {
     #[serde(flatten)]
-    network: Network,
+    network: InspectedNetwork,
 }
 
-impl Existing {
+impl ExistingDockerNetwork {
     /// Returns why this is not weave's network of the same name; `None` if it is.
     #[must_use]
     pub fn mismatch(&self, plugin: &PluginRecord) -> Option<String> {
@@ -69,9 +69,12 @@ impl Existing {
 ///
 /// # Errors
 /// If the engine refuses or is unreachable.
-pub async fn find(plugin: &PluginRecord, name: &str) -> Result<Option<Existing>, DockerError> {
+pub async fn find(
+    plugin: &PluginRecord,
+    name: &str,
+) -> Result<Option<ExistingDockerNetwork>, DockerError> {
     // A request for one network would also take a name such as `db` for the beginning of an ID.
-    let all: Vec<Existing> = client::get(&plugin.docker, "/networks").await?;
+    let all: Vec<ExistingDockerNetwork> = client::get(&plugin.docker, "/networks").await?;
     Ok(all
         .into_iter()
         .find(|existing| existing.network.name == name))

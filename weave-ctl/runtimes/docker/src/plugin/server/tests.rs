@@ -17,7 +17,7 @@ use weave_types::network::{Network, NetworkSpec};
 use super::*;
 use crate::plugin::backlog::Backlog;
 use crate::plugin::driver::DriverScope;
-use crate::plugin::options::{Kind, Known, Networks};
+use crate::plugin::options::{DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore};
 
 /// Address backend that records all calls and gives out addresses of `10.32.0.0/12`.
 #[derive(Clone, Default)]
@@ -33,7 +33,7 @@ impl RecordingBackend {
     }
 }
 
-impl Backend for RecordingBackend {
+impl PluginBackend for RecordingBackend {
     fn default_subnet(&self) -> Option<Cidr> {
         Some("10.32.0.0/12".parse().unwrap())
     }
@@ -44,7 +44,7 @@ impl Backend for RecordingBackend {
         Arc::new(weave_types::network::Networks::new(pool, None, Vec::new()))
     }
 
-    async fn hold(&self, spec: NetworkSpec) -> Result<Network, Refusal> {
+    async fn hold(&self, spec: NetworkSpec) -> Result<Network, PluginRefusal> {
         self.record(format!("hold {}", spec.name));
         Ok(Network {
             name: spec.name,
@@ -54,24 +54,29 @@ impl Backend for RecordingBackend {
         })
     }
 
-    async fn release_network(&self, name: &str) -> Result<(), Refusal> {
+    async fn release_network(&self, name: &str) -> Result<(), PluginRefusal> {
         self.record(format!("release {name}"));
         Ok(())
     }
 
-    async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {
+    async fn claim(&self, cidr: Cidr) -> Result<(), PluginRefusal> {
         self.record(format!("claim {cidr}"));
         Ok(())
     }
 
-    async fn allocate(&self, range: Cidr, _: BTreeSet<Address>, _: &str) -> Result<Cidr, Refusal> {
+    async fn allocate(
+        &self,
+        range: Cidr,
+        _: BTreeSet<Address>,
+        _: &str,
+    ) -> Result<Cidr, PluginRefusal> {
         self.record(format!("allocate {range}"));
         Ok(range)
     }
 
-    async fn release(&self, addr: Address) -> Result<(), Refusal> {
+    async fn release(&self, addr: Address) -> Result<(), PluginRefusal> {
         self.record(format!("release {addr}"));
-        Err(Refusal::NoAllocation)
+        Err(PluginRefusal::NoAllocation)
     }
 
     async fn delete_endpoint(&self, _: &str) -> Result<(), weave_endpoints::Error> {
@@ -85,7 +90,7 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
         backlog: Backlog::new("/nonexistent".as_ref()),
         docker: String::new(),
         drivers: vec!["weave".to_owned(), "weavemesh".to_owned()],
-        networks: Arc::new(Networks::default()),
+        networks: Arc::new(DockerNetworkStore::default()),
         changes: Default::default(),
         promised: Default::default(),
         latest: Default::default(),
@@ -97,7 +102,7 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
 
 /// Returns the router of the weavemesh drivers.
 fn mesh() -> Router {
-    let driver = Driver {
+    let driver = NetworkDriver {
         name: "weavemesh".to_owned(),
         scope: DriverScope::Local,
         ipam: Some(IpamDriver::Mesh),
@@ -213,7 +218,7 @@ async fn responses_equal_those_of_the_original_plugin() {
 #[tokio::test]
 async fn addresses_are_claimed_allocated_and_released() {
     let backend = RecordingBackend::default();
-    let driver = Driver {
+    let driver = NetworkDriver {
         name: "weavemesh".to_owned(),
         scope: DriverScope::Local,
         ipam: Some(IpamDriver::Mesh),
@@ -325,7 +330,7 @@ async fn invalid_requests_are_refused() {
 
 #[tokio::test]
 async fn a_driver_without_ipam_has_no_ipam_calls() {
-    let driver = Driver {
+    let driver = NetworkDriver {
         name: "weave".to_owned(),
         scope: DriverScope::Global,
         ipam: None,
@@ -362,7 +367,10 @@ async fn a_driver_without_ipam_has_no_ipam_calls() {
 #[tokio::test]
 async fn a_bridge_needs_a_subnet_that_a_named_network_can_have() {
     let backend = RecordingBackend::default();
-    let router = router(plugin(backend), Driver::at("weave.sock".as_ref(), false));
+    let router = router(
+        plugin(backend),
+        NetworkDriver::at("weave.sock".as_ref(), false),
+    );
 
     for (pool, advice) in [
         ("", "needs its subnet"),
@@ -380,7 +388,7 @@ async fn the_creation_of_a_bridge_takes_no_network_and_no_address() {
     let backend = RecordingBackend::default();
     let router = router(
         plugin(backend.clone()),
-        Driver::at("weave.sock".as_ref(), false),
+        NetworkDriver::at("weave.sock".as_ref(), false),
     );
     let pool = r#"{"Pool":"10.40.0.0/24"}"#;
     let gateway = r#"{"PoolID":"weave-10.40.0.0/24-10.40.0.0/24","Address":"10.40.0.1"}"#;
@@ -400,11 +408,11 @@ async fn the_creation_of_a_bridge_takes_no_network_and_no_address() {
 #[tokio::test]
 async fn a_fault_is_cleared_as_soon_as_the_network_is_held() {
     let plugin = plugin(RecordingBackend::default())();
-    let known = Known {
-        kind: Kind::Named,
+    let known = DockerNetworkRecord {
+        kind: DockerNetworkKind::Named,
         name: Some("shop".to_owned()),
         subnets: vec!["10.64.0.0/24".parse().unwrap()],
-        ..Known::default()
+        ..DockerNetworkRecord::default()
     };
     plugin.networks.add("repaired", known);
 
@@ -420,10 +428,10 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
     use std::time::Duration;
 
     let plugin = plugin(RecordingBackend::default())();
-    let known = Known {
-        kind: Kind::Unchecked,
+    let known = DockerNetworkRecord {
+        kind: DockerNetworkKind::Unchecked,
         name: Some("granted".to_owned()),
-        ..Known::default()
+        ..DockerNetworkRecord::default()
     };
     plugin.networks.add("granted", known);
 
@@ -436,7 +444,7 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
         wait_reported(true).await;
         plugin
             .networks
-            .change("granted", |known| known.kind = Kind::Default);
+            .change("granted", |known| known.kind = DockerNetworkKind::Default);
         wait_reported(false).await;
     };
 
@@ -448,13 +456,13 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
 
 #[test]
 fn networks_are_described_by_name_and_id() {
-    let networks = Networks::default();
-    let named = Known {
+    let networks = DockerNetworkStore::default();
+    let named = DockerNetworkRecord {
         name: Some("shop".to_owned()),
-        ..Known::default()
+        ..DockerNetworkRecord::default()
     };
     networks.add("0123456789abcdef", named);
-    networks.add("f1", Known::default());
+    networks.add("f1", DockerNetworkRecord::default());
 
     assert_eq!(networks.descriptions(), ["shop (0123456789ab)", "f1"]);
 }
