@@ -309,7 +309,7 @@ fn cases() -> Vec<Case> {
         ("target-unreachable", Warning, failing("refused"), &["172.30.0.2:6783 (next try in 12 s): any wording"]),
         ("target-is-ourselves", Note, failing("ourself"), &["weave forget 172.30.0.2"]),
         ("password-differs", Problem, failing("peer-has-no-password"), &["172.30.0.2"]),
-        ("password-differs", Problem, failing("wrong-password"), &["WEAVE_PASSWORD"]),
+        ("password-differs", Problem, failing("wrong-password"), &["--password-file"]),
         ("not-a-member", Problem, vec![("/Cluster", json!({"Fingerprint": "", "Key": "", "Locked": true, "ShutOut": "this host was revoked", "Warnings": [], "Hosts": []}))], &["was revoked"]),
         ("host-keys", Warning, vec![("/Cluster", json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": ["no admin is left"], "Hosts": []}))], &["no admin"]),
         ("password-change", Warning, vec![("/Router/PasswordChange", json!(
