@@ -60,7 +60,8 @@ pub enum StartStep {
     ResumeEngine,
     /// Waits until Docker has set up the container's interfaces.
     WaitForInterfaces,
-    /// Filters the interfaces that the container has besides weave's, and opens them in its guard.
+    /// Attaches policy filters to the container's other interfaces, and then lets them through its
+    /// guard: the nftables table in the container that blocks unfiltered interfaces.
     AdmitOtherInterfaces,
     /// Filters the container's interface on `docker_gwbridge`, and completes its hosts file.
     Configure,

@@ -10,8 +10,8 @@ use weave_types::name::{InvalidPeerName, PeerName, ShortId};
 
 use super::gob::{Decoder, GobError, encode_strings};
 
-/// Protocol version with a password or without one. Every peer since Weave Net 1.1 has it (wire.md
-/// 1.7).
+/// Protocol version without host keys, in which a password is optional. Every peer since Weave Net
+/// 1.1 speaks it (wire.md 1.7).
 pub const CLASSIC: u8 = 2;
 /// Protocol version with host keys (wire.md 13.3).
 pub const KEYS: u8 = 3;

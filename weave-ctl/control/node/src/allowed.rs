@@ -12,8 +12,8 @@ use weave_types::allowed::{AllowedAddresses, without};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::Networks;
 
-/// Shortest prefix of a grant that stands for floating addresses. A wider one is for a router, and
-/// is shared with its owners.
+/// A grant with at least this prefix length reserves floating addresses for the hosts that have it.
+/// A wider grant is for a router, so the hosts that own those addresses may still use them.
 const FLOATING_PREFIX_LEN: u8 = 28;
 
 /// State from which the allowed addresses are derived.

@@ -48,8 +48,9 @@ impl NamedSubnet {
     }
 }
 
-/// Returns the named networks that the subnet of an IPv4 address overlaps, and the external ones.
-/// The containers of those must not pass for clients behind a router.
+/// Returns the named networks that the subnet of an IPv4 address overlaps, and all those outside
+/// the allocation range. Without the latter, the firewall would mistake their containers for
+/// outside clients behind a router.
 #[must_use]
 pub fn named_subnets(cidr: IpNetwork, networks: &Networks) -> BTreeSet<NamedSubnet> {
     let mut all = BTreeSet::new();

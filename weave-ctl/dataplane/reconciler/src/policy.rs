@@ -485,7 +485,8 @@ impl EnforcementState {
             let host = self.after_nat.then_some(nl.ns());
             connections::track_existing(&untracked, host, &mut enforcer).await;
 
-            // A change of names alone does not show in the tables.
+            // Rules for domain names can change while the compiled tables stay equal, so compare
+            // them too. Without flags, the rules are written again.
             let is_new = self.tables != tables || world.has_other_names_than(&self.world);
             let flags = if is_new { None } else { flags };
 

@@ -1,5 +1,5 @@
-//! Reads the labels in Docker's descriptions. An image chooses their number and size, and the
-//! daemon keeps them in memory.
+//! Deserializes Docker's labels with limits on their number and size, because an untrusted image
+//! chooses them, and the daemon keeps them in memory.
 
 use std::collections::BTreeMap;
 use std::fmt;

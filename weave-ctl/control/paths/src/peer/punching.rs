@@ -30,8 +30,8 @@ const SLOW_ATTEMPT: Duration = Duration::from_secs(15);
 const RECALL: Duration = Duration::from_millis(500);
 /// Duration of an attempt.
 const ATTEMPT: Duration = Duration::from_millis(1500);
-/// Pause after the first attempt. A probe that arrives too early occupies the port in a Linux
-/// router for 30 s, and each further one would prolong that.
+/// Pause after the first attempt. A probe that reaches a Linux NAT router before the peer behind it
+/// has opened the port blocks that port for 30 s, and each further probe prolongs that.
 const FIRST_PAUSE: Duration = Duration::from_secs(35);
 /// Number of times that the pause doubles with traffic, and without.
 const ACTIVE_DOUBLINGS: u32 = 3;
