@@ -92,7 +92,13 @@ fn run(
     limit: Duration,
 ) -> Result<()> {
     eprintln!("{}# {}", command.host, command.line);
-    let line = format!("{KEEP_DIRECTORY}; {}", paste(&command.line, printed)?);
+    let mut line = format!("{KEEP_DIRECTORY}; {}", paste(&command.line, printed)?);
+
+    // A user's terminal stays open. Ours closes after each command, which would hang up on an ssh
+    // that is still on its way into the background.
+    if command.line.starts_with("ssh -f") {
+        line.insert_str(0, "trap '' HUP; ");
+    }
 
     let result = if command.is_eventual {
         wait_for("the result that the page shows", limit, || {
