@@ -163,7 +163,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
 
-            // The default MTU leaves room for ESP, and for an IPv6 header, which is 20 bytes longer.
+            // The default MTU leaves room for ESP, and for an IPv6 header, which is 20 bytes
+            // longer.
             first.wait_connection_to(second, &[FAST, "mtu=1392"])?;
 
             // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70

@@ -3,7 +3,7 @@
 //! One `kubectl rollout undo` starts Weave Net on every node. With its old file it would give out
 //! the addresses of newer pods again, and without a file those of all pods. So weave replaces the
 //! file by a placeholder in a format that Weave Net refuses before it changes anything. Only
-//! [`super::Export`] makes the file usable again.
+//! [`super::ExportedStateFile`] makes the file usable again.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};

@@ -87,7 +87,7 @@ pub enum NodeInput {
     Request(RequestId, NodeRequest),
     /// The client of a request has gone.
     Cancel(RequestId),
-    /// The daemon ends. The node saves everything, and then handles only [`Input::Saved`]. With
+    /// The daemon ends. The node saves everything, and then handles only [`NodeInput::Saved`]. With
     /// `will_restart`, open requests get no answer, so that their clients repeat them.
     Stop {
         will_restart: bool,
@@ -133,7 +133,7 @@ pub enum NodeOutput {
     /// The named networks have changed.
     Networks(Arc<Networks>),
     /// Writes to the disk. Saves are carried out in order, and each is answered by
-    /// [`Input::Saved`].
+    /// [`NodeInput::Saved`].
     Save(Save),
     Answer(RequestId, Result<Reply, RequestError>),
     /// Looks for attached containers, whose addresses may be missing from the saved state.
@@ -203,8 +203,8 @@ pub enum ConnectionCommand {
         names: Vec<String>,
         effort: weave_mesh::targets::DialEffort,
     },
-    /// Dials a target over UDP (wire.md 14.8). Answered by [`Input::Connected`] or
-    /// [`mesh::Input::UdpDialFailed`].
+    /// Dials a target over UDP (wire.md 14.8). Answered by [`NodeInput::Connected`] or
+    /// [`mesh::MeshInput::UdpDialFailed`].
     DialUdp {
         target: SocketAddr,
     },
@@ -216,7 +216,7 @@ pub enum ConnectionCommand {
     Resolve(String),
     /// Starts to read from and write to a connection that the mesh has accepted.
     Start(ConnId),
-    /// Sends an encoded message, which [`Input::Sent`] confirms. The node limits the number of
+    /// Sends an encoded message, which [`NodeInput::Sent`] confirms. The node limits the number of
     /// unconfirmed ones.
     Send(ConnId, Vec<u8>),
     /// Sends a last message on a connection that has not been started.

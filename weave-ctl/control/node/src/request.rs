@@ -29,7 +29,7 @@ use crate::{NodeReport, ReportDetail, TrustRequest};
 pub enum NodeRequest {
     /// Allocates an address, in the default subnet for `None`: [`Reply::Address`]. The addresses of
     /// a container are released when it ends. With `early` the answer does not wait for the disk;
-    /// [`Request::Confirm`] does.
+    /// [`NodeRequest::Confirm`] does.
     Allocate {
         owner: String,
         subnet: Option<Cidr>,
@@ -63,7 +63,7 @@ pub enum NodeRequest {
         owner: String,
         addr: Option<Address>,
     },
-    /// Same as [`Request::Release`], but succeeds if there is nothing to release.
+    /// Same as [`NodeRequest::Release`], but succeeds if there is nothing to release.
     ReleaseOwned {
         owner: String,
         addr: Option<Address>,
@@ -93,7 +93,7 @@ pub enum NodeRequest {
         force: bool,
     },
     /// Request about a named network: [`Reply::Network`] for a hold. The answer does not wait for
-    /// the disk; [`Request::Flush`] does.
+    /// the disk; [`NodeRequest::Flush`] does.
     Network(weave_networks::NetworkRequest),
     /// Adds peers to dial.
     Connect(PeersToDial),
@@ -235,7 +235,7 @@ pub(crate) type Answer = (RequestId, Result<Reply, RequestError>);
 /// Defines [`Reply`], with conversions from and to the value of each variant.
 macro_rules! replies {
     ($($(#[$doc:meta])* $variant:ident($value:ty),)*) => {
-        /// Result of a [`Request`].
+        /// Result of a [`NodeRequest`].
         pub enum Reply {
             $($(#[$doc])* $variant($value),)*
         }

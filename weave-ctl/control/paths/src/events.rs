@@ -37,7 +37,7 @@ pub enum PathInput {
     /// Frames since the previous sample, at most [`SAMPLE_INTERVAL`] after one was sent. Idle peers
     /// are left out.
     Traffic(Vec<TrafficSample>),
-    /// Sleeve has a frame for a peer in [`sleeve::Tables::on_demand`].
+    /// Sleeve has a frame for a peer in [`sleeve::SleeveTables::on_demand`].
     Demand(PeerName),
     /// The underlay route of [`KernelCommand::Open`] is new or has changed.
     Route(SessionId, UnderlayRoute),

@@ -35,8 +35,8 @@ impl DryRuns {
     }
 }
 
-/// Guard that keeps the queries of [`crate::client::Mode::DryRun`] from having an effect, until it
-/// is dropped.
+/// Guard that keeps the queries of [`crate::client::LookupMode::DryRun`] from having an effect,
+/// until it is dropped.
 pub struct DryRun<'a>(&'a DryRuns);
 
 impl Drop for DryRun<'_> {

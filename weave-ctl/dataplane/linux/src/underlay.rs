@@ -311,7 +311,7 @@ pub async fn neighbour(
 }
 
 /// Starts the resolution of a neighbour in the kernel. The result is reported as
-/// [`super::watch::Change::Neighbour`].
+/// [`super::watch::KernelChange::Neighbour`].
 ///
 /// # Errors
 /// If the kernel refuses the request, for example because the device is gone.

@@ -375,7 +375,7 @@ impl PathDriver {
             .send_modify(|listeners| listeners.neighbours = by_id.collect());
     }
 
-    /// Starts a search for attached containers, which ends with [`Input::Attached`].
+    /// Starts a search for attached containers, which ends with [`NodeInput::Attached`].
     pub fn find_attached(&self) {
         tokio::spawn(crate::ports::find_attached(Arc::clone(&self.host)));
     }

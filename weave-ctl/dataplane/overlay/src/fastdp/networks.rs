@@ -77,7 +77,7 @@ pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
 }
 
 /// Returns the networks for which a port with these addresses needs a
-/// [`weave_common::networks::Member`].
+/// [`weave_common::networks::NetworkMemberKey`].
 #[must_use]
 pub fn memberships(networks: &Networks, addresses: &[IpAddr]) -> BTreeSet<NetworkId> {
     let mut listed: BTreeSet<_> = addresses
