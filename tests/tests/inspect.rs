@@ -480,9 +480,14 @@ fn render(host: &Host, page: &str) -> Result<String> {
 #[ignore = "needs root"]
 fn a_browser_shows_the_map_and_takes_names_for_text() {
     const HOSTILE: &str = "</script><img src=x>";
-    let hostile = Options::new().arg(&format!("--nickname={HOSTILE}"));
+    let hostile = Options::new()
+        .arg("--allow-inspection")
+        .arg(&format!("--nickname={HOSTILE}"));
+
+    // With host keys, the page would show the name with which the host has joined.
     Plan::mesh(2)
-        .trusted()
+        .without_keys()
+        .options(Options::new().arg("--allow-inspection"))
         .host_options(2, hostile)
         .test("map", |lab: &Lab| {
             need("chromium")?;

@@ -248,7 +248,9 @@ impl StartJob {
     }
 
     async fn adopt(&mut self, saved: Option<SavedContainer>) -> Result<()> {
-        let container = self.describe(saved).await?;
+        let mut container = self.describe(saved).await?;
+        let address = self.adoption()?.address().addr.into();
+        container.has_small_pool = self.host.networks.is_in_small_pool(address);
 
         // Docker may be waiting for this port, and then starts the first process right after the
         // adoption.

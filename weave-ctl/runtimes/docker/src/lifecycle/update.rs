@@ -509,7 +509,8 @@ impl UpdateJob {
             veth::waiting_for(self.endpoints().netlink(), address, &self.opened()?.ns).await?;
 
         if let Some(veth) = waiting {
-            let container = self.found()?.for_port()?;
+            let mut container = self.found()?.for_port()?;
+            container.has_small_pool = self.host.networks.is_in_small_pool(address.addr.into());
             adoption::adopt(self.endpoints(), veth, address, mac, container).await?;
         }
 
@@ -698,7 +699,7 @@ impl UpdateJob {
         record.container.has_fixed_address = endpoint.has_fixed_address();
         record.container.has_small_pool = endpoint
             .ipv4_address()
-            .is_some_and(|address| self.host.networks.is_in_small_pool(address.into()));
+            .is_some_and(|address| self.host.networks.is_in_small_pool(address));
         record
             .container
             .dns_names

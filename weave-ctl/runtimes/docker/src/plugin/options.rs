@@ -202,7 +202,8 @@ impl DockerNetworkStore {
     }
 
     /// Returns whether an address is from a pool that its containers may well fill.
-    pub(crate) fn is_in_small_pool(&self, address: Address) -> bool {
+    pub(crate) fn is_in_small_pool(&self, address: Ipv4Addr) -> bool {
+        let address = Address::from(address);
         let pools = self.small_pools.borrow();
 
         pools.values().any(|pool| pool.range().contains(address))
