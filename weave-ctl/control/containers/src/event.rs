@@ -18,14 +18,14 @@ pub enum TrackerEvent {
         id: ContainerId,
         change: ContainerChange,
     },
-    /// Result of [`Action::ListContainers`](crate::Action::ListContainers); `None` if the engine
-    /// did not answer.
+    /// Result of [`TrackerAction::ListContainers`](crate::TrackerAction::ListContainers); `None` if
+    /// the engine did not answer.
     Listed(Option<ContainerList>),
-    /// Result of [`Action::ScanFiles`](crate::Action::ScanFiles): the running containers whose
-    /// files have changed.
+    /// Result of [`TrackerAction::ScanFiles`](crate::TrackerAction::ScanFiles): the running
+    /// containers whose files have changed.
     FilesScanned(Vec<ContainerId>),
 
-    /// Docker's call `Join`, which is answered by [`Answer::Join`](crate::Answer::Join).
+    /// Docker's call `Join`, which is answered by [`CallAnswer::Join`](crate::CallAnswer::Join).
     Join { call: CallId, request: JoinRequest },
     /// Docker's call `RequestAddress` for an endpoint on a named network. It is answered like
     /// `Join`.
@@ -41,8 +41,8 @@ pub enum TrackerEvent {
 
     /// A client of the API proxy is about to start a container.
     ///
-    /// The call is answered by [`Answer::Attachment`](crate::Answer::Attachment), but only after
-    /// [`Self::ProxyStartConfirmed`].
+    /// The call is answered by [`CallAnswer::Attachment`](crate::CallAnswer::Attachment), but only
+    /// after [`Self::ProxyStartConfirmed`].
     ProxyStart {
         call: CallId,
         container: ContainerId,
@@ -63,12 +63,12 @@ pub enum TrackerEvent {
         container: ContainerId,
     },
 
-    /// Result of [`Action::Start`](crate::Action::Start).
+    /// Result of [`TrackerAction::Start`](crate::TrackerAction::Start).
     StartStepFinished {
         endpoint: EndpointId,
         outcome: StartOutcome,
     },
-    /// Result of [`Action::Update`](crate::Action::Update).
+    /// Result of [`TrackerAction::Update`](crate::TrackerAction::Update).
     UpdateStepFinished {
         container: ContainerId,
         outcome: UpdateOutcome,

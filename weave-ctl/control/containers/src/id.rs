@@ -10,8 +10,8 @@ pub struct ContainerId(String);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EndpointId(String);
 
-/// Number of a request that waits for an [`Answer`](crate::Answer). The caller chooses it, and
-/// never uses it twice.
+/// Number of a request that waits for an [`CallAnswer`](crate::CallAnswer). The caller chooses it,
+/// and never uses it twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(pub u64);
 

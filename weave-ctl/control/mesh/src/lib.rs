@@ -141,7 +141,7 @@ pub mod udp;
 
 /// Local number of one TCP connection, or of one connection attempt that reached the handshake.
 /// Never reused within a process and never sent, unlike the random
-/// [`handshake::Features::conn_id`].
+/// [`handshake::PeerFeatures::conn_id`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
 

@@ -1,8 +1,8 @@
 //! Answers to DNS queries from the local zone; decides which queries go to upstream servers
 //! (control.md 2.4).
 //!
-//! A [`ResponseBuilder`] writes the response straight into a buffer, without I/O. Its
-//! [`QueryVerdict`] tells the server whether the query is answered, must be forwarded, or must
+//! A `ResponseBuilder` writes the response straight into a buffer, without I/O. Its
+//! `QueryVerdict` tells the server whether the query is answered, must be forwarded, or must
 //! wait.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

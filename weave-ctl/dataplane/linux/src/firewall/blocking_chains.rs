@@ -1,8 +1,8 @@
 //! Finds nftables chains of other programs that drop weave traffic, by evaluating their rules for
 //! sample packets. A condition that cannot be evaluated counts as not matching.
 //!
-//! A [`Ruleset`] is read from the JSON output of `nft`. Each kind of weave traffic is represented
-//! by a [`SamplePacket`], and every base chain that drops one is reported as a [`BlockingChain`],
+//! A `Ruleset` is read from the JSON output of `nft`. Each kind of weave traffic is represented
+//! by a `SamplePacket`, and every base chain that drops one is reported as a [`BlockingChain`],
 //! with a command that fixes it.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 //! end. A packet that one of them drops cannot be accepted by another, so each needs the rules.
 //! Tables that drop nothing are not changed.
 //!
-//! [`IptablesChains`] remembers what it has installed in each [`FilterTable`], so that it can tell
+//! [`IptablesChains`] remembers what it has installed in each `FilterTable`, so that it can tell
 //! a repair from a first installation.
 
 use std::fmt::Write as _;
