@@ -304,18 +304,27 @@ fn a_cached_address_keeps_working_or_its_client_is_named() {
 
         let show_address =
             "docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' shop-app-1";
-        let cached = engines[1].sh(show_address)?;
-        let ping = format!("docker exec shop-proxy-1 ping -c1 -w1 {}", cached.trim());
 
-        // Docker starts both containers at once, and doesn't say which of them asks for an address.
-        engines[1].stop_dockerd()?;
-        engines[1].start_dockerd()?;
+        // In the second round, the container already has a former address.
+        for _ in 0..2 {
+            let cached = engines[1].sh(show_address)?;
+            let ping = format!("docker exec shop-proxy-1 ping -c1 -w1 {}", cached.trim());
+
+            // Docker starts both containers at once, and doesn't say which of them asks for an
+            // address.
+            engines[1].stop_dockerd()?;
+            engines[1].start_dockerd()?;
+            wait_output(&engines[0], &ping, &["1 packets received"])?;
+
+            expect(
+                &engines[1],
+                "docker compose up -d --force-recreate app",
+                &[],
+            )?;
+            wait_output(&engines[0], &ping, &["1 packets received"])?;
+        }
 
         let (first, second) = (&engines[0], &engines[1]);
-        wait_output(first, &ping, &["1 packets received"])?;
-
-        expect(second, "docker compose up -d --force-recreate app", &[])?;
-        wait_output(first, &ping, &["1 packets received"])?;
         let script = "docker exec shop-app-1 busybox ip -4 -o address show eth0 | wc -l";
         ensure!(second.sh(script)?.trim() == "1");
 

@@ -62,12 +62,17 @@ impl PastInterface {
         let is_allocated_for_docker =
             record.runtime == Runtime::Plugin && !container.has_fixed_address;
 
-        // Of the inherited addresses only the oldest is passed on, so that they do not pile up.
-        let oldest = record.inherited.last().copied();
+        // Clients most likely use the latest or the oldest of the inherited addresses. The others
+        // are not passed on, so that they do not pile up.
+        let mut inherited = record.inherited.iter().copied();
+        let latest = inherited.next();
+        let oldest = inherited.next_back();
+
         let addresses: Vec<_> = record
             .named_addresses()
             .filter(|address| is_named && (address.allocated || is_allocated_for_docker))
             .map(|address| address.cidr)
+            .chain(latest)
             .chain(oldest)
             .collect();
 
