@@ -105,7 +105,7 @@ impl Checkout {
             ..Upload::default()
         };
 
-        let mut paths = self.git_files(&["--cached", "--recurse-submodules"]);
+        let mut paths = git_files(&self.root, &["--cached", "--recurse-submodules"])?;
         if paths.is_empty() {
             if agent::is_deployed_copy(&self.name, &self.root, &upload.definitions)? {
                 bail!(
@@ -116,8 +116,8 @@ impl Checkout {
 
             list_files(&self.root, Path::new(""), &mut paths);
         } else {
-            upload.untracked = Some(self.git_files(&["--others", "--directory"]));
-            self.warn_of_new_files(&upload.definitions);
+            upload.untracked = Some(git_files(&self.root, &["--others", "--directory"])?);
+            self.warn_of_new_files(&upload.definitions)?;
         }
         paths.extend(upload.definitions.iter().cloned());
 
@@ -150,15 +150,18 @@ impl Checkout {
 
     /// Names the files that Git neither tracks nor ignores, as the user has probably forgotten to
     /// add them.
-    fn warn_of_new_files(&self, definitions: &BTreeSet<PathBuf>) {
+    fn warn_of_new_files(&self, definitions: &BTreeSet<PathBuf>) -> Result<(), Failure> {
         const MAX_SHOWN: usize = 5;
 
-        let mut new = self.git_files(&[
-            "--others",
-            "--directory",
-            "--no-empty-directory",
-            "--exclude-standard",
-        ]);
+        let mut new = git_files(
+            &self.root,
+            &[
+                "--others",
+                "--directory",
+                "--no-empty-directory",
+                "--exclude-standard",
+            ],
+        )?;
         new.retain(|path| {
             !definitions.contains(path) && !files::is_generated(&self.root.join(path))
         });
@@ -179,6 +182,8 @@ impl Checkout {
                 shown.join(", ")
             ));
         }
+
+        Ok(())
     }
 
     /// Returns `None` for what is not copied. A link counts as the file that it leads to, unless
@@ -205,22 +210,38 @@ impl Checkout {
 
         regular
     }
+}
 
-    /// Returns the result of `git ls-files`; nothing if Git or a repository is missing.
-    fn git_files(&self, options: &[&str]) -> BTreeSet<PathBuf> {
-        let listed = Command::new("git")
-            .args(["-c", "core.fsmonitor=", "ls-files", "-z"])
-            .args(options)
-            .current_dir(&self.root)
-            .output();
-        let output = listed.map(|listed| listed.stdout).unwrap_or_default();
+/// Returns the result of `git ls-files` in `root`; nothing outside a repository.
+///
+/// Fails if Git can't read the repository, as the caller would otherwise copy untracked secrets.
+fn git_files(root: &Path, options: &[&str]) -> Result<BTreeSet<PathBuf>, Failure> {
+    let listed = Command::new("git")
+        .args(["-c", "core.fsmonitor=", "ls-files", "-z"])
+        .args(options)
+        .current_dir(root)
+        .output();
 
-        output
-            .split(|byte| *byte == 0)
-            .filter(|path| !path.is_empty())
-            .map(|path| PathBuf::from(OsStr::from_bytes(path)))
-            .collect()
+    let reason = match listed {
+        Ok(listed) if listed.status.success() => {
+            let paths = listed.stdout.split(|byte| *byte == 0);
+            return Ok(paths
+                .filter(|path| !path.is_empty())
+                .map(|path| PathBuf::from(OsStr::from_bytes(path)))
+                .collect());
+        }
+        Ok(failed) => String::from_utf8_lossy(&failed.stderr).trim().to_owned(),
+        Err(error) => format!("cannot run git: {error}"),
+    };
+
+    if root.ancestors().any(|above| above.join(".git").exists()) {
+        bail!(
+            "The project is in a Git repository, but Git cannot list its tracked files, so nothing was \
+             copied. Make 'git ls-files' work here.\n{reason}"
+        );
     }
+
+    Ok(BTreeSet::new())
 }
 
 /// Collects all files below `directory`, which is relative to `root`. Unreadable directories are
@@ -274,4 +295,21 @@ fn project_name(selection: &ProjectSelection, sources: &[PathBuf]) -> Result<Str
     name.retain(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
 
     Ok(name.trim_start_matches(['-', '_']).to_owned())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_repository_is_not_taken_for_a_plain_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let project = directory.path().join("shop");
+        fs::create_dir(&project).unwrap();
+        assert!(git_files(&project, &[]).is_ok_and(|files| files.is_empty()));
+
+        fs::write(directory.path().join(".git"), "gitdir: /missing").unwrap();
+        assert!(git_files(&project, &[]).is_err());
+    }
 }
