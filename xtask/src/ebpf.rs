@@ -35,7 +35,7 @@ use crate::vm::Arch;
 pub const EMBEDDED_DIR: &str = "WEAVE_EMBEDDED_DIR";
 /// Programs that run without the host's libraries: in containers, and as the plugin of container
 /// runtimes.
-const HELPERS: [&str; 2] = ["weave-wait", "weave-plugin"];
+const HELPERS: [&str; 2] = ["weave-wait", "weave-cni-plugin"];
 
 /// Brings the files in `directory` up to date. The helpers are built for `arch`; the BPF programs
 /// suit all architectures.

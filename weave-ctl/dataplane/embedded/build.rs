@@ -14,7 +14,7 @@ const FILES: [&str; 5] = [
     "weave.bpf.o",
     "weave-debug.bpf.o",
     "weave-wait",
-    "weave-plugin",
+    "weave-cni-plugin",
     "bpf-compiler.txt",
 ];
 

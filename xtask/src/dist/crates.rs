@@ -32,7 +32,7 @@ pub struct Crate {
 pub fn contained(arch: Arch) -> Result<BTreeSet<Crate>> {
     let mut crates = linked(
         "Cargo.toml",
-        &["weave-ctl", "weave-wait", "weave-plugin"],
+        &["weave-ctl", "weave-wait", "weave-cni-plugin"],
         &triple(arch),
     )?;
     crates.extend(linked(

@@ -21,7 +21,7 @@
 //!
 //! **Probes take the same way as frames** (docs/reference/underlays.md). On the fast path the
 //! daemon writes them to the VXLAN device, whose program sends them with the code for containers'
-//! frames. They count only after the receiver's stack. `weave-ctl/dataplane/linux/src/steering.rs`
+//! frames. They count only after the receiver's stack. `weave-ctl/kernel/linux/src/steering.rs`
 //! rules out stack bypass where it would evade IPsec or a routing rule.
 //!
 //! **MTU.** The MTU of a host's containers is chosen at the start ([`mtu`]); hosts may have

@@ -30,7 +30,7 @@
 //! has its own tables (`weave-ebpf/src/policy/table.rs`).
 //!
 //! **The host's packets** are marked where they start, by a rule in the output hook
-//! (`weave-ctl/dataplane/linux/src/gateway.rs`). Only marked packets pass without an ingress rule.
+//! (`weave-ctl/kernel/linux/src/gateway.rs`). Only marked packets pass without an ingress rule.
 //! What the host translates or masquerades is judged in nftables, by the ends that connection
 //! tracking knows (`weave-ctl/control/policy/src/netfilter.rs`); the relay of services judges its
 //! clients itself.

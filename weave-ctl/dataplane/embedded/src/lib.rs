@@ -43,7 +43,7 @@ pub static DEBUG_BPF_OBJECT: EmbeddedFile = embed!("weave-debug.bpf.o");
 /// Static program that delays a Docker container's command until the container is attached.
 pub static WAIT_HELPER: EmbeddedFile = embed!("weave-wait");
 /// Static program that container runtimes call as their CNI or netavark plugin.
-pub static RUNTIME_PLUGIN: EmbeddedFile = embed!("weave-plugin");
+pub static RUNTIME_PLUGIN: EmbeddedFile = embed!("weave-cni-plugin");
 
 /// Versions of the compiler and the linker that built the BPF objects, as one line of text.
 pub static BPF_COMPILER: EmbeddedFile = embed!("bpf-compiler.txt");
