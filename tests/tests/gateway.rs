@@ -412,7 +412,7 @@ fn a_local_user_cannot_send_from_the_address_of_a_container() {
         let send = |from: SocketAddr| {
             as_nobody(host, || {
                 let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
-                weave_types::sockopt::set(&socket, libc::IPPROTO_IP, libc::IP_FREEBIND, 1)?;
+                weave_os::sockopt::set(&socket, libc::IPPROTO_IP, libc::IP_FREEBIND, 1)?;
                 socket.bind(&from.into())?;
                 Ok(socket
                     .send_to(b"x", &port_at(ip, PORT)[1].into())

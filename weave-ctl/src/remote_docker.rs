@@ -10,7 +10,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use weave_client::env::DockerEnv;
-use weave_types::file::read_json;
+use weave_os::file::read_json;
 
 use super::{Env, Outcome};
 

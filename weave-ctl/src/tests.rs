@@ -244,7 +244,7 @@ async fn exit_status_and_text_of_each_response() {
         "weave container is not present. Have you launched it?"
     );
 
-    let _lock = weave_linux::process::lock::DaemonLock::acquire(run_dir.path()).unwrap();
+    let _lock = weave_process::lock::DaemonLock::acquire(run_dir.path()).unwrap();
     let refused = client::DaemonClient::new(&address, run_dir.path())
         .without_waiting()
         .call("GET", "/ring", &[])
@@ -260,7 +260,7 @@ async fn exit_status_and_text_of_each_response() {
 #[tokio::test]
 async fn commands_wait_for_a_starting_daemon() {
     let dir = tempfile::tempdir().unwrap();
-    let _lock = weave_linux::process::lock::DaemonLock::acquire(dir.path()).unwrap();
+    let _lock = weave_process::lock::DaemonLock::acquire(dir.path()).unwrap();
     let path = dir.path().join("s").to_str().unwrap().to_owned();
     let client = client::DaemonClient::new(&path, dir.path());
 
@@ -283,7 +283,7 @@ async fn commands_wait_for_a_starting_daemon() {
 async fn commands_find_a_daemon_at_another_address() {
     let control = control(router_with(golden::report("04-three-dns.h1"))).await;
     let run_dir = control.run_dir.path();
-    let _lock = weave_linux::process::lock::DaemonLock::acquire(run_dir).unwrap();
+    let _lock = weave_process::lock::DaemonLock::acquire(run_dir).unwrap();
 
     let launched = |http_addr: &str| {
         let bridge = "wv".to_owned();

@@ -452,7 +452,7 @@ impl Host {
             && !key_file.exists()
         {
             fs::create_dir_all(self.data_dir())?;
-            weave_types::file::replace_private(&key_file, &serde_json::to_vec(credentials)?)?;
+            weave_os::file::replace_private(&key_file, &serde_json::to_vec(credentials)?)?;
         }
         Ok(())
     }

@@ -17,9 +17,9 @@ use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
 use tokio::net::{TcpStream, UnixStream};
 use weave_api_types::v1::{self, Method, Operation, Route};
 use weave_docker::http;
-use weave_linux::process::helper::STANDBY;
-use weave_linux::process::lock::DaemonLock;
-use weave_types::stream::Stream;
+use weave_os::stream::Stream;
+use weave_process::helper::STANDBY;
+use weave_process::lock::DaemonLock;
 
 use super::advice::how_to_start;
 use super::failure::Failure;

@@ -76,11 +76,11 @@ impl From<weave_config::Error> for Failure {
     }
 }
 
-impl From<weave_linux::NetError> for Failure {
-    fn from(error: weave_linux::NetError) -> Self {
+impl From<weave_netlink::NetError> for Failure {
+    fn from(error: weave_netlink::NetError) -> Self {
         let for_people = "There is no such interface of weave on this host; 'weave ps' lists them.";
         match error {
-            weave_linux::NetError::NotAttached => {
+            weave_netlink::NetError::NotAttached => {
                 Self::error(wording(&*error.to_string(), for_people))
             }
             _ => Self::error(error),

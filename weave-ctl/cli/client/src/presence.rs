@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use weave_linux::process::helper::{HelperProcess, STANDBY};
+use weave_process::helper::{HelperProcess, STANDBY};
 use weave_types::file_names;
 use weave_types::paths::Paths;
 
@@ -61,5 +61,5 @@ pub fn is_standby_file(path: &Path) -> bool {
 
 /// Returns whether a daemon holds the lock, although it may not answer yet.
 pub fn is_running(run_dir: &Path) -> bool {
-    weave_linux::process::lock::DaemonLock::holder(run_dir).is_some()
+    weave_process::lock::DaemonLock::holder(run_dir).is_some()
 }

@@ -11,7 +11,7 @@ use nix::unistd::Group;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weave_docker::placement::{self, SavedPlacement};
-use weave_types::file::{read_json_if_present, replace_durably};
+use weave_os::file::{read_json_if_present, replace_durably};
 
 use crate::placement::ServiceChoice;
 use crate::project::{Services, quoted};

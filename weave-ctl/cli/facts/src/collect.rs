@@ -23,14 +23,17 @@ use weave_doctor::facts::{
     FailedAttempt, PortRules, PortUser, RouteOverlap,
 };
 use weave_endpoints::{Record, Runtime};
-use weave_linux::bridge::{HOST_END, TAP};
-use weave_linux::firewall::{AcceptedTraffic, blocking_chains, mesh_ports};
-use weave_linux::link::Link;
-use weave_linux::neighbours::{self, SilentNeighbour};
-use weave_linux::process::lock::DaemonLock;
-use weave_linux::{NetError, Netlink, overlap, routes, time_limit, underlay, unprivileged};
+use weave_firewall::{AcceptedTraffic, blocking_chains, mesh_ports};
+use weave_host_net::bridge::{HOST_END, TAP};
+use weave_host_net::overlap;
+use weave_netlink::link::Link;
+use weave_netlink::neighbours::{self, SilentNeighbour};
+use weave_netlink::{NetError, Netlink, routes, underlay};
 use weave_operations::container;
+use weave_os::unprivileged;
 use weave_overlay::fastdp::attach::{self, Hook};
+use weave_process::lock::DaemonLock;
+use weave_process::time_limit;
 use weave_types::sources::Sources;
 
 use super::listeners::{self, LISTEN, UNCONNECTED};
@@ -141,7 +144,7 @@ async fn accept_filters(bridge: &mut BridgeFacts, nl: &Netlink, links: &[Link]) 
             && let Ok(true) = nl
                 .has_filter(
                     link.index,
-                    weave_linux::TcDirection::Ingress,
+                    weave_netlink::TcDirection::Ingress,
                     attach::PRIORITY,
                 )
                 .await
@@ -206,7 +209,7 @@ async fn firewall(
         };
         // A TCX link runs before all filters.
         let filters = nl
-            .filter_priorities(link.index, weave_linux::TcDirection::Ingress)
+            .filter_priorities(link.index, weave_netlink::TcDirection::Ingress)
             .await
             .unwrap_or_default();
         let own = filters.iter().copied().find(|at| *at == attach::PRIORITY);
@@ -461,7 +464,7 @@ fn own_bridges(env: &Env, report: Option<&Report>) -> Vec<String> {
         .map(|report| report.networks.as_slice())
         .unwrap_or_default();
 
-    let mut routes = weave_types::routes::read().unwrap_or_default();
+    let mut routes = weave_os::route_table::read().unwrap_or_default();
     routes.retain(|route| route.device.starts_with("br-"));
     routes.retain(|route| {
         networks

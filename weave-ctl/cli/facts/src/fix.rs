@@ -4,8 +4,9 @@ use std::path::Path;
 
 use weave_api_types::v1::addresses::AdoptRing;
 use weave_doctor::Fix;
-use weave_linux::bridge::HOST_END;
-use weave_linux::{NetError, Netlink, bridge};
+use weave_host_net::bridge;
+use weave_host_net::bridge::HOST_END;
+use weave_netlink::{NetError, Netlink};
 
 use crate::{Env, Failure};
 

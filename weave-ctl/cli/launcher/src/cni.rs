@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use weave_cni::directories::{CONFIG, PORTMAP, WEAVE_NET_VERSION};
-use weave_types::file::{read_json, replace_durably};
+use weave_os::file::{read_json, replace_durably};
 
 use super::reset::remove;
 use super::{note, out};

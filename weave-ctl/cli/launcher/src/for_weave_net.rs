@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use weave_compat::data::ExportedStateFile;
 use weave_docker::{DockerError, copy_into, has_container};
-use weave_linux::migration::{self, WeaveNetMode};
-use weave_linux::process::lock::DaemonLock;
-use weave_linux::{NetError, Netlink, pair};
-use weave_types::file::replace_private;
+use weave_host_net::migration::{self, WeaveNetMode};
+use weave_host_net::pair;
+use weave_netlink::{NetError, Netlink};
+use weave_os::file::replace_private;
+use weave_process::lock::DaemonLock;
 use weave_types::paths::absolute;
 
 use super::launch::daemon_responds;

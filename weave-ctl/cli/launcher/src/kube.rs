@@ -16,13 +16,13 @@ use weave_client::presence;
 use weave_cni::directories::{BIN_DIR, CONF_DIR};
 use weave_compat::data::placeholder;
 use weave_daemon::saved_password::SavedPassword;
+use weave_host_net::bridge::is_port;
 use weave_kube::api::KubeApi;
 use weave_kube::secret::ClusterSecret;
 use weave_kube::settings::KubeSettings;
 use weave_kube::startup::{self, KubePasswordSource, KubeStartPlan, LocalState};
-use weave_linux::Netlink;
-use weave_linux::bridge::is_port;
-use weave_linux::process::lock::DaemonLock;
+use weave_netlink::Netlink;
+use weave_process::lock::DaemonLock;
 use weave_types::file_names;
 use weave_types::paths::absolute;
 
@@ -174,7 +174,7 @@ fn protect(
     let _ = if encrypts {
         std::fs::remove_file(marker)
     } else {
-        weave_types::file::replace_private(&marker, b"")
+        weave_os::file::replace_private(&marker, b"")
     };
     options.extend((!encrypts).then(|| "--trusted-subnets=0.0.0.0/0,::/0".to_owned()));
     options

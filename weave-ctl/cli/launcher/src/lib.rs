@@ -8,6 +8,7 @@ extern crate weave_client;
 
 pub mod backup;
 pub mod cni;
+mod config_file;
 mod for_weave_net;
 pub mod kube;
 pub mod launch;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use weave_client::systemctl;
-use weave_linux::process::lock::DaemonLock;
+use weave_process::lock::DaemonLock;
 
 use super::restart::systemd;
 use super::{Env, Failure};

@@ -9,9 +9,9 @@ use weave_daemon::host_key;
 use weave_daemon::inventory::Inventory;
 use weave_daemon::saved_password::SavedPassword;
 use weave_docker::service::standby::sandbox_loss;
-use weave_linux::Netlink;
-use weave_linux::bridge::is_port;
+use weave_host_net::bridge::is_port;
 use weave_membership::roster::{Credentials, HostRole};
+use weave_netlink::Netlink;
 use weave_operations::container;
 
 use crate::launch::saved;

@@ -20,6 +20,7 @@ use super::launch::layers::ConfigLayers;
 use super::launch::{Flags, saved};
 use super::restart::{self, RunningDaemon};
 use super::{Env, Failure, Outcome, block_on, launch, need_root, note};
+use crate::config_file;
 
 /// Time within which everything must work again after a change, and the interval between two
 /// checks.
@@ -203,14 +204,14 @@ fn report_pending(wanted: &ConfigLayers, running: &ConfigLayers) -> Outcome {
 /// The first problem, with its line.
 pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
     if path.is_none() {
-        file::load(&env.config_file)?;
+        config_file::load(&env.config_file)?;
     }
     let path = path.unwrap_or(&env.config_file);
 
     // Only root can compare the file with what this host has.
     let running = saved::read(&env.paths).ok().flatten();
     let wanted = ConfigLayers {
-        file: file::read(path)?,
+        file: config_file::read(path)?,
         ..running.clone().unwrap_or_default()
     };
     let options = launch::checked(&wanted, env)?;

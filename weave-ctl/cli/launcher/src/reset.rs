@@ -16,12 +16,15 @@ use weave_daemon::standby;
 use weave_docker::plugin::network::KeepFor;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
 use weave_docker::wait_directories::WaitDirectories;
-use weave_linux::identity::PortIdentity;
-use weave_linux::process::lock::DaemonLock;
-use weave_linux::xfrm::Xfrm;
-use weave_linux::{NetError, Netlink, bridge, firewall, gateway, interconnect};
+use weave_firewall::gateway;
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::weave_link::WeaveLink;
+use weave_host_net::xfrm::Xfrm;
+use weave_host_net::{bridge, interconnect};
+use weave_netlink::{NetError, Netlink};
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::vxlan_name;
+use weave_process::lock::DaemonLock;
 use weave_types::address::IpNetwork;
 
 use super::launch::saved;
@@ -154,7 +157,7 @@ pub(super) fn remove_plugin_sockets(env: &Env) {
 async fn disconnect_members(networks: &[NamedNetwork]) -> Result<(), NetError> {
     let nl = Netlink::current().await?;
     for link in nl.links().await? {
-        let identity = link.alias.as_deref().and_then(PortIdentity::from_alias);
+        let identity = link.identity();
         if bridge::is_port(&link.name)
             && identity.is_some_and(|identity| {
                 identity.addrs.iter().any(|ip| is_on_network(networks, *ip))
@@ -214,7 +217,7 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
 pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     // The VXLAN devices go first: without IPsec policies and firewall rules they would send
     // unencrypted packets.
-    weave_linux::openvswitch::devices::remove(nl).await?;
+    weave_host_net::ovs_devices::remove(nl).await?;
     if let Some(bridge) = nl.find_link(bridge).await? {
         bridge::delete_vxlans(nl, &bridge).await?;
     }
@@ -231,13 +234,13 @@ pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), Net
         warn_on_error(xfrm.clear());
     }
 
-    warn_on_error(weave_linux::xfrm::device::remove(nl).await);
+    warn_on_error(weave_host_net::xfrm::device::remove(nl).await);
     Ok(())
 }
 
 /// Removes unpinned BPF programs from all interfaces, and weave's rules from the packet filter.
 pub(super) async fn remove_filters_and_rules(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
-    warn_on_error(weave_linux::container_guard::remove_all(nl).await);
+    warn_on_error(weave_container_net::container_guard::remove_all(nl).await);
 
     for link in nl.links().await? {
         // The qdisc of a container's port goes with the port, and is slow to delete.
@@ -248,15 +251,15 @@ pub(super) async fn remove_filters_and_rules(nl: &Netlink, bridge: &str) -> Resu
                 nl.remove_filters(&link, || remove_bpf_filters(&link.name))
                     .await,
             );
-            warn_on_error(weave_linux::secondary::release(nl, &link).await);
+            warn_on_error(weave_container_net::secondary::release(nl, &link).await);
         }
     }
 
-    warn_on_error(weave_linux::barrier::remove(nl, bridge).await);
+    warn_on_error(weave_firewall::barrier::remove(nl, bridge).await);
     let rules = gateway::clear(nl.ns()).await;
-    let others = firewall::clear(nl.ns(), bridge).await;
-    let joined = interconnect::clear(nl.ns()).await;
-    let services = weave_linux::service::clear(nl).await;
+    let others = weave_firewall::clear(nl.ns(), bridge).await;
+    let joined = weave_firewall::joined_bridges::clear(nl.ns()).await;
+    let services = weave_container_net::reply_route::clear_services(nl).await;
     rules.and(others).and(joined).and(services)
 }
 

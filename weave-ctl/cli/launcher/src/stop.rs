@@ -24,9 +24,9 @@ use weave_docker::plugin::options::{DockerNetworkStore, FILE_NAME};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError};
 use weave_doctor::{HostFacts, joining};
-use weave_linux::process::exiting::is_exiting;
-use weave_linux::process::lock::DaemonLock;
 use weave_operations::container::all_records;
+use weave_process::exiting::is_exiting;
+use weave_process::lock::DaemonLock;
 
 use super::for_weave_net::{self, ExportDestination};
 use super::losses::ClusterLeftovers;

@@ -9,10 +9,10 @@ use weave_api_types::hosts::Cluster;
 use weave_api_types::v1::cluster::{
     self, Recover, Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
 };
-use weave_linux::link::container_bridges;
-use weave_linux::{Netlink, underlay};
 use weave_membership::roster::token::{JoinToken, MAX_ADDRESSES, RECOVERY_PREFIX, TOKEN_PREFIX};
 use weave_membership::roster::{Hex, PublicKey, SecretKey};
+use weave_netlink::link::container_bridges;
+use weave_netlink::{Netlink, underlay};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::socket_address::{is_link_local, is_private};
 

@@ -3,11 +3,12 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use weave_container_net::hosts_file::StaticHost;
 use weave_endpoints::command::{Attach, Changed, Detach};
 use weave_endpoints::{Error, Options, Wanted};
-use weave_linux::bandwidth::BandwidthLimits;
-use weave_linux::hosts_file::StaticHost;
-use weave_linux::{NetError, Netlink, Netns, routes};
+use weave_host_net::bandwidth::BandwidthLimits;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::{NetError, Netlink, Netns, routes};
 use weave_policy::workload::Labels;
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;

@@ -5,7 +5,9 @@ use std::net::Ipv4Addr;
 
 use weave_client::advice::how_to_start;
 use weave_client::output::wording;
-use weave_linux::{NetError, Netlink, bridge, interconnect};
+use weave_firewall::joined_bridges;
+use weave_host_net::{bridge, interconnect};
+use weave_netlink::{NetError, Netlink};
 
 use super::{Env, Failure, Outcome, need_root};
 
@@ -45,11 +47,15 @@ pub async fn kind(env: &Env) -> Result<Option<String>, Failure> {
 pub async fn connect(other: &str, env: &Env) -> Outcome {
     need_root()?;
     let nl = Netlink::current().await?;
-    match interconnect::connect(&nl, &env.bridge, other).await {
+
+    let addresses = match interconnect::connect(&nl, &env.bridge, other).await {
         Err(NetError::NoBridge(_)) => {
             let advice = wording("Please run 'weave launch' and try again", how_to_start());
             bail!("Weave bridge not found. {advice}")
         }
-        joined => Ok(joined?),
-    }
+        connected => connected?,
+    };
+
+    joined_bridges::prevent_masquerading(nl.ns(), &env.bridge, &addresses).await?;
+    Ok(())
 }

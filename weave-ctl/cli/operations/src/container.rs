@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use weave_api_types::v1::ErrorCode;
 use weave_client::client::DaemonClient;
+use weave_container_net::container::{self, Container};
 use weave_docker::DockerContainer;
 use weave_endpoints::command::{Find, Target};
 use weave_endpoints::{Error, Record};
-use weave_linux::NetError;
-use weave_linux::container::{self, Container};
+use weave_netlink::NetError;
 use weave_policy::sandbox;
 
 use super::podman;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weave_container_net::container::netns_id_text;
 use weave_endpoints::command::Name;
-use weave_linux::NetError;
-use weave_linux::container::netns_id_text;
+use weave_netlink::NetError;
 
 use super::names::{self, OwnerDnsNames};
 use super::{Env, Failure, Outcome, container, need_root, note};

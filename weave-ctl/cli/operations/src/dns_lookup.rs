@@ -3,7 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weave_dns_server::client;
-use weave_linux::{Netlink, bridge};
+use weave_host_net::bridge;
+use weave_netlink::Netlink;
 use weave_types::hostname::Hostname;
 
 use super::{Env, Failure};

@@ -3,8 +3,9 @@
 use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::Wanted;
 use weave_endpoints::host::{AddHostAddresses, RemoveHostAddresses};
-use weave_linux::gateway::Use;
-use weave_linux::{NetError, Netlink, overlap, resolved};
+use weave_firewall::gateway::Use;
+use weave_host_net::{overlap, resolved};
+use weave_netlink::{NetError, Netlink};
 use weave_types::address::IpNetwork;
 
 use super::{Env, Failure, need_root, note};

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use weave_client::client::NOT_RUNNING;
 use weave_client::output::wording;
+use weave_container_net::ps as attached;
 use weave_endpoints::{Record, Runtime};
-use weave_linux::bandwidth::BandwidthLimits;
-use weave_linux::expose::OWNER as EXPOSE;
-use weave_linux::identity::PortIdentity;
-use weave_linux::link::Link;
-use weave_linux::{Mac, NetError, Netlink, expose, mac_text, ps as attached};
+use weave_firewall::expose;
+use weave_firewall::expose::OWNER as EXPOSE;
+use weave_host_net::bandwidth::BandwidthLimits;
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
+use weave_netlink::{Mac, NetError, Netlink, mac_text};
 use weave_types::address::IpNetwork;
 
 use super::container::ResolvedContainer;
@@ -167,9 +170,9 @@ async fn records(env: &Env) -> BTreeMap<Mac, Record> {
 /// Returns the bandwidth limits of the container interface with this Ethernet address, if it has
 /// any.
 fn limits(links: &[Link], mac: Mac) -> Option<BandwidthLimits> {
-    let mut limited = links.iter().filter(|port| port.bandwidth.is_set());
+    let mut limited = links.iter().filter(|port| port.bandwidth().is_set());
     limited.find_map(|port| {
-        let identity = PortIdentity::from_alias(port.alias.as_deref()?)?;
-        (identity.mac == mac).then_some(port.bandwidth)
+        let identity = port.identity()?;
+        (identity.mac == mac).then_some(port.bandwidth())
     })
 }

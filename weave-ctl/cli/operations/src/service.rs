@@ -9,10 +9,11 @@ use weave_api_types::v1::addresses::AddressUse;
 use weave_api_types::v1::services::{AddService, BindService, RemoveService, ServiceKind};
 use weave_endpoints::host::RemoveHostAddresses;
 use weave_endpoints::{Record, Wanted};
-use weave_linux::expose::OWNER;
-use weave_linux::gateway::Use;
-use weave_linux::service::{ListenSpec, ServiceTarget};
-use weave_linux::{Netlink, bridge};
+use weave_firewall::expose::OWNER;
+use weave_firewall::gateway::Use;
+use weave_firewall::service::{ListenSpec, ServiceTarget};
+use weave_host_net::bridge;
+use weave_netlink::Netlink;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::names::OwnerDnsNames;

@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use weave_cni::interface_id::InterfaceId;
+use weave_host_net::migration;
 use weave_ipam::allocator::PersistedIpam;
 use weave_ipam::message::encode_ring;
-use weave_linux::{Netlink, migration};
 use weave_mesh::gob::{GobType, StructEncoder, encode, put_bytes, put_uint};
+use weave_netlink::Netlink;
 use weave_node::policy::OBJECT_PREFIX;
+use weave_os::file::replace_private;
 use weave_store::{Store, StoredState, attached_key};
 use weave_types::address::Cidr;
-use weave_types::file::replace_private;
 
 use super::{BUCKET, FILE_NAMES, MAJOR, boltdb, fingerprint, names};
 

@@ -219,7 +219,7 @@ pub fn load(path: &Path) -> Result<LegacyState, LegacyError> {
 /// If it can't be read or written.
 pub fn copy_in(source: &Path, data_dir: &Path) -> std::io::Result<()> {
     let [name, _] = FILE_NAMES;
-    weave_types::file::replace_private(&data_dir.join(name), &std::fs::read(source)?)
+    weave_os::file::replace_private(&data_dir.join(name), &std::fs::read(source)?)
 }
 
 /// Returns whether weave has a state of its own, so that a launch would import none.

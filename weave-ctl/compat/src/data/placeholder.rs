@@ -10,7 +10,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use weave_types::file::replace_private;
+use weave_os::file::replace_private;
 
 use super::{BUCKET, KUBERNETES_FILE, boltdb, bytes};
 

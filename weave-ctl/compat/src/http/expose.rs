@@ -3,9 +3,9 @@
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::post;
+use weave_firewall::expose::Masquerade;
+use weave_firewall::gateway::Use;
 use weave_http::reply;
-use weave_linux::expose::Masquerade;
-use weave_linux::gateway::Use;
 use weave_node::RequestError;
 use weave_reconciler::HostHandle;
 use weave_types::address;

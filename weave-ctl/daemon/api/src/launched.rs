@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use weave_types::file;
+use weave_os::file;
 
 /// File name in the run directory. `weave reset` removes all files there whose names start with
 /// `weave`.

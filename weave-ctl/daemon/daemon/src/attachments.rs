@@ -114,6 +114,6 @@ fn describe(
 
 /// Returns the addresses of `networks`, together with the IPv6 addresses that they imply.
 fn with_implied_ipv6(endpoints: &Endpoints, networks: &[IpNetwork]) -> Vec<std::net::IpAddr> {
-    let all = weave_linux::ipv6::complete(endpoints.settings().ipv6, networks);
+    let all = weave_host_net::ipv6::complete(endpoints.settings().ipv6, networks);
     all.iter().map(IpNetwork::ip).collect()
 }

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use weave_api_types::waiting::DATA_LOST;
 use weave_compat::data::HostHistory;
-use weave_linux::bridge::is_port;
-use weave_linux::link::Link;
-use weave_linux::{NetError, Netlink};
+use weave_host_net::bridge::is_port;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink};
 use weave_types::name::PeerName;
 use weave_types::paths::Paths;
 
@@ -110,8 +111,8 @@ pub(crate) fn write_member_file(data_dir: &Path, name: PeerName) -> std::io::Res
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use weave_linux::Netns;
-    use weave_linux::identity::PortIdentity;
+    use weave_host_net::identity::PortIdentity;
+    use weave_netlink::Netns;
     use weave_testkit::{in_new_netns, run};
 
     use super::*;

@@ -12,11 +12,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weave_endpoints::Record;
-use weave_linux::expose::network_of;
-use weave_linux::gateway::Use;
+use weave_firewall::expose::network_of;
+use weave_firewall::gateway::Use;
 use weave_node::names;
+use weave_os::file::{read_json, replace_private};
 use weave_store::{Store, StoreError};
-use weave_types::file::{read_json, replace_private};
 use weave_types::paths::Paths;
 
 /// Name of the file, in both the run directory and the data directory.

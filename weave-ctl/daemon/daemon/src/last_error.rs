@@ -16,7 +16,7 @@ pub fn record(run_dir: &Path, text: &str) {
         .chars()
         .take(MAX_LENGTH)
         .collect();
-    let _ = weave_types::file::replace_private(&run_dir.join(FILE), line.as_bytes());
+    let _ = weave_os::file::replace_private(&run_dir.join(FILE), line.as_bytes());
 }
 
 /// Returns the recorded error, which only root can read.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use weave_dns_server::server::PORT;
 pub use weave_docker::options::{ActivationMode, PluginOptions, ProxyOptions};
+use weave_firewall::AcceptedTraffic;
 use weave_ipam::mode::InitMode;
-use weave_linux::firewall::AcceptedTraffic;
 use weave_mesh::crypto::Password;
 pub use weave_reconciler::policy::HostPolicyOptions as PolicyOptions;
 use weave_types::address::{Cidr, IpNetwork};

@@ -7,9 +7,9 @@ use std::time::Instant;
 use nix::sys::resource::{Resource, getrlimit};
 use weave_api_types::{Notice, Report};
 use weave_dns_server::server::{PORT, REDIRECTED_PORT};
-use weave_linux::problems::{self, Problem};
 use weave_node::{ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
+use weave_process::problems::{self, Problem};
 use weave_reconciler::HostHandle;
 use weave_services::Services;
 

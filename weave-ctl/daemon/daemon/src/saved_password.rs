@@ -8,7 +8,7 @@ use std::{fs, io};
 use sha2::{Digest as _, Sha256};
 use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
-use weave_types::file::replace_private;
+use weave_os::file::replace_private;
 use weave_types::file_names::{PASSWORD, PASSWORD_FILES, PREVIOUS_PASSWORD, REPLACED_PASSWORDS};
 
 /// Location of the saved password.

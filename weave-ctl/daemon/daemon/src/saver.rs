@@ -28,7 +28,7 @@ impl NodeStorage {
             Save::Updates(updates) => {
                 if let Some(Some(peers)) = updates.get(KNOWN_PEERS_KEY) {
                     // The copy is needed only if the store is lost too.
-                    let _ = weave_types::file::replace(&self.peers_file, peers.to_string());
+                    let _ = weave_os::file::replace(&self.peers_file, peers.to_string());
                 }
                 self.store.save_updates(updates);
                 fail_with(self.store.write_failure())?;

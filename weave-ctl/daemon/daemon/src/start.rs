@@ -27,9 +27,9 @@ use weave_compat::http::StatusSource;
 use weave_dns_server::server::DnsServer;
 use weave_endpoints::control::ControlPlane;
 use weave_inspect::Inspector;
-use weave_linux::Netlink;
 use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
+use weave_netlink::Netlink;
 use weave_node::{HostKey, Node};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::{GuardedHost, HostHandle};
@@ -363,7 +363,7 @@ async fn run_once(
     }
     initial.save(store, &options.paths.run_dir)?;
 
-    let started = weave_linux::ticks::start();
+    let started = weave_process::ticks::start();
     let docker_status = docker.status();
 
     let is_ephemeral = host_key.is_ephemeral();

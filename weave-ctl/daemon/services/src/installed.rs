@@ -8,14 +8,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use weave_linux::firewall::managed::ManagedTable;
-use weave_linux::firewall::mesh_ports;
-use weave_linux::identity::PortIdentity;
-use weave_linux::link::Link;
-use weave_linux::service::conntrack::{self, TrackedFlow};
-use weave_linux::service::rules::{self, Frontend, PortForward};
-use weave_linux::service::{self, Protocol, Service, ServiceDirection, reply_route};
-use weave_linux::{NetError, Netlink, ipv6, underlay};
+use weave_container_net::reply_route;
+use weave_firewall::managed::ManagedTable;
+use weave_firewall::mesh_ports;
+use weave_firewall::service::conntrack::{self, TrackedFlow};
+use weave_firewall::service::rules::{self, Frontend, PortForward};
+use weave_firewall::service::{self, Protocol, Service, ServiceDirection};
+use weave_host_net::ipv6;
+use weave_host_net::weave_link::WeaveLink;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink, underlay};
 use weave_node_handle::NodeHandle;
 use weave_policy::explain::ForwardedConnection;
 use weave_reconciler::policy::Enforced;
@@ -204,7 +207,7 @@ impl InstalledServices {
         let is_gateway = self
             .links
             .iter()
-            .any(|link| link.is_gateway && link.index == path.oif);
+            .any(|link| link.is_gateway() && link.index == path.oif);
         let mut identities = self.links.iter().filter_map(Link::identity);
 
         path.device == self.bridge || (is_gateway && identities.any(|port| port.has(target)))
@@ -281,7 +284,7 @@ impl InstalledServices {
         let had_rules = self.table.is_installed() || !self.forwards.is_empty();
         let script = (!plans.is_empty()).then(|| rules::script(&forwards));
         if had_rules && script.is_none() {
-            service::clear(&self.nl).await?;
+            reply_route::clear_services(&self.nl).await?;
         }
         let is_written = self.table.set(ns, script).await?;
         if !is_written || (self.forwards.is_empty() && forwards.is_empty()) {
@@ -345,9 +348,7 @@ impl InstalledServices {
 
 /// Returns whether a port of the bridge leads to the container with this address.
 fn has_address(link: &Link, ip: IpAddr) -> bool {
-    link.alias
-        .as_deref()
-        .and_then(PortIdentity::from_alias)
+    link.identity()
         .is_some_and(|identity| identity.addrs.contains(&ip))
 }
 

@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use weave_api_types::service::{ServiceStatus, TargetStatus};
 use weave_api_types::v1::services::ServiceKind;
-use weave_linux::service::rules::{Frontend, NatDestination};
-use weave_linux::service::{ListenScope, ListenSpec, Protocol, Service, ServiceDirection};
+use weave_firewall::service::rules::{Frontend, NatDestination};
+use weave_firewall::service::{ListenScope, ListenSpec, Protocol, Service, ServiceDirection};
 
 use super::targets::TargetFindings;
 

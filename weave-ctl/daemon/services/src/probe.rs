@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weave_linux::service::Protocol;
-use weave_types::sockopt;
+use weave_firewall::service::Protocol;
+use weave_os::sockopt;
 
 use super::relay::{connect_udp, tcp_socket};
 

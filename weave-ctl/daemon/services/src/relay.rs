@@ -17,12 +17,12 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use weave_common::policy::mark;
-use weave_linux::service::Protocol;
-use weave_linux::service::rules::Frontend;
+use weave_firewall::service::Protocol;
+use weave_firewall::service::rules::Frontend;
+use weave_os::sockopt;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_sockets::{SocketClaim, SocketKey};
-use weave_types::sockopt;
 
 use super::sessions::RelaySessionTable;
 use weave_reconciler::policy::Enforced;

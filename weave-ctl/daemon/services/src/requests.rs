@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{TcpListener, UdpSocket};
 
 use crate::ServiceChange;
-use weave_linux::service::{
+use weave_firewall::service::{
     ListenScope, ListenSpec, Protocol, Service, ServiceDirection, ServiceTarget,
 };
 use weave_node::RequestError::{self, BadRequest};

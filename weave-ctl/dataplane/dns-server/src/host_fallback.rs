@@ -16,9 +16,9 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_names::containers::DnsClient;
+use weave_os::sockopt;
 use weave_sockets::SocketKey;
 use weave_types::address::IpNetwork;
-use weave_types::sockopt;
 
 use super::answer::{ClientAccess, put_servfail};
 use super::batch::{self, DatagramBatch};

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
+use weave_os::sockopt;
 use weave_sockets::{DnsPart, SocketClaim, SocketKey};
 use weave_types::address::ipv4;
-use weave_types::sockopt;
 
 use super::answer::{LocalDomain, QueryClient, QueryVerdict, ResponseBuilder};
 use super::client_networks::{ClientNetworks, HostAddresses, QueryArrival, SecondaryClients};

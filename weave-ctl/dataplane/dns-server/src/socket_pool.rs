@@ -11,7 +11,7 @@ use tokio::net::UdpSocket;
 
 use super::client_networks::BridgeAddresses;
 use super::upstream::{IN_CONTAINER_ADDRESS, lock};
-use weave_linux::Netns;
+use weave_netlink::Netns;
 
 /// Time for which a socket may be reused. Reuse pays, because creating a socket costs more than the
 /// rest of a query. The time is short and a socket serves one query at a time, so the port stays

@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use weave_names::containers::DnsClient;
-use weave_types::sockopt;
+use weave_os::sockopt;
 
 use super::answer::{QueryVerdict, ResponseBuilder, put_servfail};
 use super::batch::MAX_QUERY;

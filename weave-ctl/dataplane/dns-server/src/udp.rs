@@ -14,7 +14,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::Interest;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use weave_types::sockopt;
+use weave_os::sockopt;
 
 use super::answer::{LocalDomain, QueryVerdict, ResponseBuilder, put_servfail};
 use super::batch::{DatagramBatch, DatagramEndpoints, MAX_BATCH, send};

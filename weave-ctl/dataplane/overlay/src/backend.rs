@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use weave_common::{NeighbourTraffic, NextHop};
-use weave_linux::Mac;
+use weave_netlink::Mac;
 
 use crate::forwarding::ForwardingTables;
 

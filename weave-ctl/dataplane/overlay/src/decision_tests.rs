@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 use weave_common::{Config, FloodHops, MacEntry, MacKey, NextHop, VxlanSender, ipv4_mapped};
-use weave_linux::Mac;
+use weave_netlink::Mac;
 use weave_paths::SessionId;
 use weave_testkit::{in_new_netns, run};
 use weave_types::name::PeerName;

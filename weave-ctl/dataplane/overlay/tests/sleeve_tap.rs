@@ -18,10 +18,10 @@ use nix::sched::{CloneFlags, unshare};
 use weave_common::{
     FLOOD_SLEEVE, FloodHops, LEAF_TAG, MacEntry, NextHop, SleevePrefix, VxlanSender, ipv4_mapped,
 };
-use weave_linux::bridge::{
+use weave_host_net::bridge::{
     BridgeConfig, PortFlags, VxlanRole, add_overlay_port, ensure, ensure_vxlan,
 };
-use weave_linux::{Mac, Netlink, Netns};
+use weave_netlink::{Mac, Netlink, Netns};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::fastdp::{datapath::Datapath, xdp};
@@ -202,7 +202,7 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> TapHost {
     let last = mac[5];
     container
         .run(move || {
-            let mac = weave_linux::mac_text(mac);
+            let mac = weave_netlink::mac_text(mac);
             ip(&format!("link set c0 address {mac} mtu 1400 up"));
             ip(&format!("addr add 10.32.0.{last}/24 dev c0"));
         })

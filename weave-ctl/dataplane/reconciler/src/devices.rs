@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use weave_linux::bridge::{self, BridgeConfig};
-use weave_linux::link::Link;
-use weave_linux::openvswitch::devices::DATAPATH;
-use weave_linux::{NetError, Netlink, bridge_check, pair, ps};
+use weave_container_net::ps;
+use weave_host_net::bridge::{self, BridgeConfig};
+use weave_host_net::ovs_devices::DATAPATH;
+use weave_host_net::{bridge_check, pair};
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink};
 use weave_types::Now;
 
 use crate::handle::SharedHost;

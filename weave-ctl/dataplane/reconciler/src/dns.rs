@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_container_net::ps;
 use weave_dns_server::client_networks::{ClientSubnet, HostAddresses};
 use weave_dns_server::server::DnsServerHandle;
-use weave_linux::link::{Link, container_bridges};
-use weave_linux::{NetError, Netlink, ps, underlay};
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::{Link, container_bridges};
+use weave_netlink::{NetError, Netlink, underlay};
 use weave_node::NodeInput;
 use weave_types::address::IpNetwork;
 
@@ -26,7 +28,7 @@ pub(crate) async fn update_addresses(server: &DnsServerHandle, config: &Config, 
 /// Returns whether a device is the gateway of a named network, and the server doesn't answer
 /// queries from it yet.
 pub(crate) fn is_new_gateway(server: &DnsServerHandle, link: &Link) -> bool {
-    if !link.is_gateway {
+    if !link.is_gateway() {
         return false;
     }
 
@@ -40,7 +42,7 @@ async fn host_addresses(config: &Config, nl: &Netlink) -> Result<HostAddresses, 
 
     let links = nl.links().await?;
     for bridge in container_bridges(&links, &options.docker_bridge) {
-        if !bridge.is_gateway && bridge.name != options.weave_bridge {
+        if !bridge.is_gateway() && bridge.name != options.weave_bridge {
             addresses.unchecked_bridges.entry(bridge.index).or_default();
         }
     }
@@ -56,7 +58,7 @@ async fn host_addresses(config: &Config, nl: &Netlink) -> Result<HostAddresses, 
     }
 
     for bridge in &links {
-        let is_for_clients = bridge.is_gateway
+        let is_for_clients = bridge.is_gateway()
             || [&options.docker_bridge, &options.weave_bridge].contains(&&bridge.name);
         if !is_for_clients {
             continue;

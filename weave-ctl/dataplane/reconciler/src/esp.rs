@@ -10,11 +10,11 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use weave_common::{NextHop, ip_addr};
-use weave_linux::link::Link;
-use weave_linux::xfrm::device;
-use weave_linux::{NetError, Netlink};
+use weave_host_net::xfrm::device;
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::{ConnId, secrets};
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink};
 use weave_node::NodeInput;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_paths::esp::{Encapsulation, EspTunnel, KeyParameters, MIN_SPI, TunnelEvent, TunnelId};

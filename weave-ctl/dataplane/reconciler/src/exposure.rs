@@ -13,12 +13,15 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
 use weave_api_types::service::HostAddress;
-use weave_linux::barrier::{MarkingSupport, SourceHiding};
-use weave_linux::expose::{self, ExposedAddress, Masquerade};
-use weave_linux::firewall::managed::ManagedTable;
-use weave_linux::gateway::{self, GatewayBridges, Use};
-use weave_linux::link::Link;
-use weave_linux::{NetError, Netlink, barrier, ipv6, secondary};
+use weave_firewall::barrier;
+use weave_firewall::barrier::{MarkingSupport, SourceHiding};
+use weave_firewall::expose::{self, ExposedAddress, Masquerade};
+use weave_firewall::gateway::{self, GatewayBridges, Use};
+use weave_firewall::managed::ManagedTable;
+use weave_host_net::ipv6;
+use weave_host_net::weave_link::secondary_devices;
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink};
 use weave_node::{AddressUse, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_store::Store;
@@ -145,7 +148,7 @@ impl Exposure {
             list: Mutex::new(list.clone()),
             published: watch::Sender::new(list.clone()),
             local: Mutex::default(),
-            secondary: Mutex::new(secondary::devices(&links, &config.options.docker_bridge)),
+            secondary: Mutex::new(secondary_devices(&links, &config.options.docker_bridge)),
             gateway: Mutex::new(ManagedTable::new(gateway::TABLES)),
             marking: Mutex::new(ManagedTable::new(barrier::MARKING)),
             rules: Mutex::default(),
@@ -307,7 +310,7 @@ impl Exposure {
     /// Adapts the rules to the secondary ports among the host's devices. [`Self::repair_rules`]
     /// retries after a failure.
     pub(crate) async fn adapt(&self, links: &[Link]) -> Result<(), NetError> {
-        let devices = secondary::devices(links, &self.bridges.docker);
+        let devices = secondary_devices(links, &self.bridges.docker);
         if *self.secondary.lock().await == devices {
             return Ok(());
         }

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_linux::{NetError, Netlink, ipv6, routes};
+use weave_host_net::ipv6;
+use weave_netlink::{NetError, Netlink, routes};
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::network::{MAX_NETWORKS, Networks};

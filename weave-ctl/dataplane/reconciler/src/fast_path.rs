@@ -9,13 +9,16 @@ use std::ops::{Deref, DerefMut};
 use anyhow::{Result, anyhow};
 use weave_api_types::fastdp::UNCHECKED;
 use weave_config::DatapathChoice;
-use weave_linux::bridge::{self, PortFlags, VxlanRole};
-use weave_linux::link::Link;
-use weave_linux::openvswitch::devices::DATAPATH;
-use weave_linux::openvswitch::{OvsClient, devices};
-use weave_linux::{Netlink, bridge_check, unprivileged};
+use weave_host_net::bridge::{self, PortFlags, VxlanRole};
+use weave_host_net::bridge_check;
+use weave_host_net::ovs_devices;
+use weave_host_net::ovs_devices::DATAPATH;
+use weave_netlink::Netlink;
+use weave_netlink::link::Link;
+use weave_netlink::openvswitch::OvsClient;
 use weave_node::NodeInput;
 use weave_node_handle::NodeHandle;
+use weave_os::unprivileged;
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
 use weave_overlay::fastdp::loader::HostNat;
@@ -111,7 +114,7 @@ impl FastPathStarter<'_> {
 
         if fast_path.is_err() {
             self.clear_bpf().await;
-            if let Err(error) = devices::remove(self.nl).await {
+            if let Err(error) = ovs_devices::remove(self.nl).await {
                 tracing::warn!(%error, "the Open vSwitch datapath may remain");
             }
         }
@@ -148,7 +151,7 @@ impl FastPathStarter<'_> {
 
     async fn bpf(&self) -> Result<ActiveBackend> {
         let mut backend = ActiveBackend::Bpf(Box::new(load_programs(self.config)?));
-        devices::remove(self.nl).await?;
+        ovs_devices::remove(self.nl).await?;
         self.connect(&mut backend).await?;
 
         if let Some(datapath) = backend.programs_mut() {
@@ -189,7 +192,7 @@ impl FastPathStarter<'_> {
         // Take over the devices for peers with other ports, which would otherwise keep sending flow
         // misses to the earlier daemon.
         for link in self.nl.links().await? {
-            if let Some(port) = devices::vxlan_port(&link)
+            if let Some(port) = ovs_devices::vxlan_port(&link)
                 && backend.add_vxlan(&link.name, link.index, port).is_err()
             {
                 self.nl.delete(&link).await?;
@@ -293,7 +296,7 @@ pub(super) async fn receive_vxlan(
 ) -> Result<()> {
     let name = vxlan_name(port);
     let link = match backend {
-        ActiveBackend::Ovs(_) => devices::ensure_vxlan(nl, &name, port, bridge).await?,
+        ActiveBackend::Ovs(_) => ovs_devices::ensure_vxlan(nl, &name, port, bridge).await?,
         ActiveBackend::Bpf(_) => {
             let role = if port == config.vxlan_port() {
                 VxlanRole::Main
@@ -316,7 +319,7 @@ pub(super) fn port_fault(
     links: &[Link],
 ) -> Option<&'static str> {
     match backend {
-        Some(ActiveBackend::Ovs(_)) => devices::port_fault(found, bridge, links),
+        Some(ActiveBackend::Ovs(_)) => ovs_devices::port_fault(found, bridge, links),
         Some(ActiveBackend::Bpf(_)) | None => bridge_check::port_fault(found, bridge, Some(flags)),
     }
 }

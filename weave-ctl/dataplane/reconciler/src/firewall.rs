@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use weave_linux::firewall::iptables::Backends;
-use weave_linux::firewall::subscription::FirewallSubscription;
-use weave_linux::link::Link;
+use weave_firewall::iptables::Backends;
+use weave_firewall::subscription::FirewallSubscription;
+use weave_netlink::link::Link;
 use weave_types::address::Cidr;
 
 use crate::Repairs;
@@ -208,7 +208,8 @@ async fn wait_for_change(
     };
 
     loop {
-        match tokio::time::timeout_at(weave_linux::ticks::next(INTERVAL), subscription.wait()).await
+        match tokio::time::timeout_at(weave_process::ticks::next(INTERVAL), subscription.wait())
+            .await
         {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => {

@@ -1,4 +1,4 @@
-//! Keeps each of [Docker's bridges for named networks](weave_linux::named_bridge) working as a
+//! Keeps each of [Docker's bridges for named networks](weave_host_net::named_bridge) working as a
 //! gateway.
 //!
 //! The kernel has all state: a bridge's group says that it is a gateway, and its address says of
@@ -8,10 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use weave_common::networks::Gateway;
-use weave_linux::link::Link;
-use weave_linux::named_bridge::routes::{self, HostRoute};
-use weave_linux::named_bridge::{self, veth};
-use weave_linux::{expose, ipv6};
+use weave_container_net::docker_veth;
+use weave_firewall::expose;
+use weave_host_net::ipv6;
+use weave_host_net::named_bridge;
+use weave_host_net::named_bridge::routes::{self, HostRoute};
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
 use weave_overlay::fastdp::attach::Hook;
 use weave_overlay::fastdp::networks::{gateway_mac, id};
 use weave_types::address::{Cidr, IpNetwork};
@@ -72,7 +75,7 @@ impl Gateways {
         };
 
         let mac = gateway_mac(entry);
-        let is_taken_over = bridge.is_gateway && bridge.mac == Some(mac);
+        let is_taken_over = bridge.is_gateway() && bridge.mac == Some(mac);
         if !is_taken_over {
             named_bridge::take_over(nl, &bridge, mac).await?;
         }
@@ -99,7 +102,7 @@ impl Gateways {
 
         let mut entries = BTreeMap::new();
         let mut result = Ok(());
-        for bridge in devices.iter().filter(|device| device.is_gateway) {
+        for bridge in devices.iter().filter(|device| device.is_gateway()) {
             match self.connect(around, bridge, &weave_bridge, &devices).await {
                 Ok(entry) => entries.extend(entry),
                 // Docker may just have removed its network.
@@ -227,7 +230,9 @@ impl Gateways {
                 continue;
             }
 
-            let ports = nl.links_where(|port| veth::is_adopted(&port.name)).await?;
+            let ports = nl
+                .links_where(|port| docker_veth::is_adopted(&port.name))
+                .await?;
             let addresses = ports
                 .iter()
                 .filter_map(Link::identity)

@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use weave_api_types::Report;
-use weave_linux::expose::Masquerade;
-use weave_linux::firewall::refused;
-use weave_linux::gateway::Use;
-use weave_linux::link::Link;
-use weave_linux::{Netlink, ipv6, overlap, time_limit};
+use weave_firewall::expose::Masquerade;
+use weave_firewall::gateway::Use;
+use weave_firewall::refused;
+use weave_host_net::{ipv6, overlap};
+use weave_netlink::Netlink;
+use weave_netlink::link::Link;
 use weave_node::{NodeReport, ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
+use weave_process::time_limit;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::allowed::AllowedAddresses;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use tokio::sync::Mutex;
-use weave_linux::resolved;
+use weave_host_net::resolved;
 
 use crate::handle::SharedHost;
 

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use weave_linux::link::Link;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
 use weave_node::AddressUse;
 
 use crate::overlays::Overlays;

@@ -46,7 +46,7 @@ pub use handle::{HostHandle, PortHold};
 pub use repairs::{RepairLog, Repairs};
 pub use secondary::PendingInterface;
 pub use start::{GuardedHost, PreparedHost, RunningHost};
-use weave_linux::firewall::AcceptedTraffic;
+use weave_firewall::AcceptedTraffic;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;

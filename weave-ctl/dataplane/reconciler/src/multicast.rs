@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
-use weave_linux::bridge::is_port;
-use weave_linux::link::Link;
-use weave_linux::listeners::{self, MulticastReports};
-use weave_linux::namespaces::NamespaceFinder;
-use weave_linux::{Mac, NetError, ticks};
+use weave_container_net::listeners::{self, MulticastReports};
+use weave_container_net::namespaces::NamespaceFinder;
+use weave_host_net::bridge::is_port;
+use weave_netlink::link::Link;
+use weave_netlink::{Mac, NetError};
 use weave_node::NodeInput;
 use weave_node::multicast::Groups;
+use weave_process::ticks;
 
 use crate::handle::SharedHost;
 use crate::ports;

@@ -10,12 +10,15 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use anyhow::bail;
 use weave_common::NextHop;
-use weave_linux::bridge::{self, PortFlags, TAP};
-use weave_linux::link::Link;
-use weave_linux::openvswitch::devices;
-use weave_linux::{Mac, NetError, Netlink, migration, unprivileged};
+use weave_firewall::weave_net_rules;
+use weave_host_net::bridge::{self, PortFlags, TAP};
+use weave_host_net::migration;
+use weave_host_net::ovs_devices;
+use weave_netlink::link::Link;
+use weave_netlink::{Mac, NetError, Netlink};
 use weave_node::NodeInput;
 use weave_node_handle::NodeHandle;
+use weave_os::unprivileged;
 use weave_overlay::fastdp::attach::{self, AttachMode, Hook, PRIORITY};
 use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
 use weave_overlay::fastdp::networks;
@@ -84,7 +87,7 @@ impl Overlays {
         mtu: u32,
     ) -> anyhow::Result<Self> {
         let bridge = bridge::ensure(nl, &bridge_config(config, mtu)).await?;
-        match migration::from_weave_net(nl, &bridge).await {
+        match remove_weave_net(nl, &bridge).await {
             Ok(removed) if removed.is_empty() => {}
             Ok(removed) => tracing::info!(
                 removed = %removed.join(", "),
@@ -336,7 +339,7 @@ impl Overlays {
             let result = async {
                 match found {
                     Some(link) if matches!(backend, ActiveBackend::Ovs(_)) => {
-                        devices::prepare_port(&host.nl, link).await?
+                        ovs_devices::prepare_port(&host.nl, link).await?
                     }
                     Some(link) if link.master != Some(bridge.index) => {
                         bridge::remove_port(&host.nl, link).await?
@@ -550,7 +553,7 @@ async fn add_tap_port(
     let tap = nl.link(TAP).await?;
     match fastdp {
         Ok(backend @ ActiveBackend::Ovs(_)) => {
-            devices::prepare_port(nl, &tap).await?;
+            ovs_devices::prepare_port(nl, &tap).await?;
             return backend.set_sleeve(TAP, ifindex);
         }
         // Configured before frames can arrive, so that each frame has its prefix.
@@ -569,4 +572,22 @@ fn tap_flags(fastdp: &FastPath) -> PortFlags {
         // With BPF, the program of the VXLAN device also serves sleeve.
         flood: fastdp.is_err(),
     }
+}
+
+/// Removes the devices and IPsec settings that only Weave Net 2 uses. Returns the names of the
+/// removed devices.
+async fn remove_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static str>, NetError> {
+    let mut removed = Vec::new();
+
+    if migration::remove_datapath(nl).await? {
+        removed.push(bridge::WEAVE_NET_DATAPATH);
+        if let Err(error) = weave_net_rules::remove_ipsec(nl.ns()).await {
+            tracing::warn!(%error, "IPsec settings of Weave Net 2 remain");
+        }
+    }
+
+    if migration::take_over_bridge(nl, bridge).await? {
+        removed.push(migration::CAPTURE);
+    }
+    Ok(removed)
 }

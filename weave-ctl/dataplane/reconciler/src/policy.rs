@@ -23,9 +23,12 @@ use tokio::task::block_in_place;
 use weave_api_types::v1::policy::ConnectionVerdict;
 use weave_common::policy::{PortRules, Settings, Verdict};
 use weave_dns_server::server::DnsServerHandle as Dns;
-use weave_linux::link::Link;
-use weave_linux::marks::DeviceMark;
-use weave_linux::{NetError, Netlink, bridge, expose};
+use weave_firewall::expose;
+use weave_host_net::bridge;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink};
 use weave_node::policy::{
     EnforcementResult, InheritedRules, PolicyInput, PolicyOutput, PolicySnapshot,
 };
@@ -139,14 +142,15 @@ pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
     }
     kernel.state.lock().await.dns = dns;
 
-    let mut expiry = tokio::time::interval_at(weave_linux::ticks::origin().into(), EXPIRY_INTERVAL);
+    let mut expiry =
+        tokio::time::interval_at(weave_process::ticks::origin().into(), EXPIRY_INTERVAL);
     expiry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
 
     let mut firewall = host.firewall.changes();
     let mut commands = kernel.commands.1.lock().await;
     let mut is_enabled = false;
     let mut samples =
-        tokio::time::interval_at(weave_linux::ticks::origin().into(), SAMPLE_INTERVAL);
+        tokio::time::interval_at(weave_process::ticks::origin().into(), SAMPLE_INTERVAL);
     samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
 
     loop {
@@ -243,7 +247,7 @@ impl KernelPolicy {
             .and_then(|world| world.ports.get(&link.index));
         match port.and_then(|port| port.workload.as_ref()) {
             Some(workload) => workload.egress.is_some(),
-            None => link.marks.contains(&DeviceMark::Restricted),
+            None => link.has_mark(DeviceMark::Restricted),
         }
     }
 
@@ -452,7 +456,7 @@ impl EnforcementState {
 
         let bridge = nl.link(&self.bridge).await?;
         let flags = self.flags.take();
-        let has_gateways = !nl.links_where(|link| link.is_gateway).await?.is_empty();
+        let has_gateways = !nl.links_where(|link| link.is_gateway()).await?.is_empty();
         let routes =
             !self.after_nat && (has_gateways || !expose::addresses(nl, &bridge).await?.is_empty());
         let exits = if self.after_nat {

@@ -11,17 +11,20 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use weave_common::PortSources;
-use weave_linux::bridge::{self, HOST_END, is_port};
-use weave_linux::bridge_check::{self, NOT_IN_BRIDGE};
-use weave_linux::identity::PortIdentity;
-use weave_linux::link::Link;
-use weave_linux::marks::DeviceMark;
-use weave_linux::problems::ContainerFeature;
-use weave_linux::{Mac, NetError, expose, ps};
+use weave_container_net::ps;
+use weave_firewall::expose;
+use weave_host_net::bridge::{self, HOST_END, is_port};
+use weave_host_net::bridge_check::{self, NOT_IN_BRIDGE};
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
+use weave_netlink::{Mac, NetError};
 use weave_node::NodeInput;
 use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, SenderAddresses};
 use weave_overlay::fastdp::datapath::{self, Datapath, DatapathError};
 use weave_overlay::policy::FilteredPort;
+use weave_process::problems::ContainerFeature;
 use weave_types::Now;
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
@@ -105,7 +108,7 @@ pub(crate) fn info(link: &Link) -> PortInfo {
         name: link.name.clone(),
         netns_id: link.peer_nsid,
         sender,
-        was_restricted: link.marks.contains(&DeviceMark::Restricted),
+        was_restricted: link.has_mark(DeviceMark::Restricted),
     }
 }
 
@@ -359,7 +362,7 @@ impl Ports {
         let known = self.entry(link.index, &link.name);
         let earlier = known.pinned;
         let Some(port) = link.port else { return };
-        if wanted == earlier && port.floods_unicast() == wanted.is_none() {
+        if wanted == earlier && port.floods_unicast == wanted.is_none() {
             return;
         }
 
@@ -472,7 +475,11 @@ impl Ports {
         }
 
         self.entry(link.index, &link.name);
-        set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
+        set_limited(
+            overlays.programs_mut(),
+            link.index,
+            link.bandwidth().is_set(),
+        );
 
         // This notification may be older than the admission of the port, and must not undo it.
         if link.up || link.alias.is_some() {
@@ -518,7 +525,7 @@ impl Ports {
         protected.extend(
             links
                 .iter()
-                .filter(|link| link.is_gateway)
+                .filter(|link| link.is_gateway())
                 .filter_map(|link| link.mac),
         );
         overlays.set_container_macs(protected, by_address.collect());
@@ -543,7 +550,11 @@ impl Ports {
         }
 
         for (port, link) in ports.iter().zip(present.values()) {
-            set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
+            set_limited(
+                overlays.programs_mut(),
+                link.index,
+                link.bandwidth().is_set(),
+            );
             let _logged = self.attach_program(&host.config, overlays.programs_mut(), port);
             self.pin_mac(host, link).await;
         }
@@ -599,7 +610,7 @@ impl Ports {
         let can_isolate = overlays.port_programs().is_ok();
         let mut deadlines = Vec::new();
 
-        for link in links.iter().filter(|link| !link.is_unfinished) {
+        for link in links.iter().filter(|link| !link.is_unfinished()) {
             let looks_ours =
                 is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
             if !looks_ours && !self.by_index.contains_key(&link.index) {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Bound;
 
-use weave_linux::steering::Steering;
-use weave_linux::{Mac, NetError, Netlink, underlay};
+use weave_host_net::steering::Steering;
+use weave_netlink::{Mac, NetError, Netlink, underlay};
 use weave_node::NodeInput;
 use weave_paths::{NewPath, PathInput, SessionId, StackBypass, UnderlayRoute};
 

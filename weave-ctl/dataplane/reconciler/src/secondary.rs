@@ -1,4 +1,4 @@
-//! Finds the [secondary ports](weave_linux::secondary) of attached containers, counts their flows,
+//! Finds the [secondary ports](weave_container_net::secondary) of attached containers, counts their flows,
 //! and tells the node and the firewall of them. A container is the same sender on all its
 //! interfaces: WeaveDNS learns whose each address is, and on `docker_gwbridge` the container may
 //! use only the sources that it may use on weave.
@@ -8,19 +8,21 @@ mod owners;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use weave_container_net::docker_veth;
+use weave_container_net::gwbridge;
+use weave_container_net::secondary::{self, GuestInterface, OtherEnd};
 use weave_dns_server::server::DnsServerHandle;
-use weave_linux::bridge::is_port;
-use weave_linux::identity::PortIdentity;
-use weave_linux::link::Link;
-use weave_linux::marks::DeviceMark;
-use weave_linux::named_bridge::veth;
-use weave_linux::problems::ContainerFeature;
-use weave_linux::secondary::{self, GuestInterface, OtherEnd};
-use weave_linux::{NetError, gwbridge};
+use weave_host_net::bridge::is_port;
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::NetError;
+use weave_netlink::link::Link;
 use weave_node::NodeInput;
 use weave_node::policy::{ContainerInterfaces, FreeSources, OtherInterfaces, PolicyInput};
 use weave_overlay::fastdp::attach;
 use weave_policy::world::SecondaryPort;
+use weave_process::problems::ContainerFeature;
 use weave_types::Now;
 use weave_types::address::IpNetwork;
 
@@ -115,7 +117,7 @@ impl SecondaryPorts {
                 && let (Some(peer), None) = (guest.peer, guest.peer_nsid)
                 && let Some(port) = host.nl.link_by_index(peer).await?
                 && !is_port(&port.name)
-                && !veth::is_waiting(&host.nl, &port).await?
+                && !docker_veth::is_waiting(&host.nl, &port).await?
             {
                 let port = secondary::adopt(&host.nl, &port, Some(identity)).await?;
                 self.add(host, overlays, &port).await?.primary = Some(primary.index);
@@ -139,7 +141,7 @@ impl SecondaryPorts {
     ) -> Result<(), NetError> {
         if let Some((info, _)) = self.found.ports.get_mut(&link.index) {
             // The container's weave interface may be gone, and then no listing finds this port.
-            info.was_restricted = link.marks.contains(&DeviceMark::Restricted);
+            info.was_restricted = link.has_mark(DeviceMark::Restricted);
             self.tell(host).await;
         }
 
@@ -206,7 +208,7 @@ impl SecondaryPorts {
     ) -> Result<(), NetError> {
         let marked: Vec<_> = links
             .iter()
-            .filter(|link| secondary::is_secondary(link))
+            .filter(|link| link.has_mark(DeviceMark::Secondary))
             .collect();
         self.found
             .ports
@@ -305,7 +307,7 @@ impl SecondaryPorts {
         nsid: i32,
         interface: &Link,
     ) -> Result<(), NetError> {
-        if !secondary::is_secondary(&port) || port.alias.is_none() {
+        if !port.has_mark(DeviceMark::Secondary) || port.alias.is_none() {
             // The next scan reads the addresses again.
             let identity = secondary::identity(&host.nl, nsid, interface)
                 .await

@@ -12,10 +12,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use weave_common::esp::LANES;
-use weave_linux::xfrm::{Direction, EspState, Xfrm};
-use weave_linux::{NetError, Netns};
+use weave_host_net::xfrm::{Direction, EspState, Xfrm};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::secrets;
+use weave_netlink::{NetError, Netns};
 use weave_overlay::fastdp::esp::{MAX_PACKETS_PER_KEY, derive_key, lane_parameters};
 use weave_paths::SessionId;
 use weave_paths::esp::KeyParameters;
@@ -62,7 +62,7 @@ impl TunnelFailure {
     }
 
     pub(crate) fn of(error: &NetError) -> Self {
-        if weave_linux::xfrm::is_unsupported(error) {
+        if weave_host_net::xfrm::is_unsupported(error) {
             Self::because("the kernel of this host lacks ESP with AES-GCM")
         } else if error.errno() == Some(libc::EEXIST) {
             Self::SpiTaken

@@ -15,13 +15,16 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot};
 use weave_api_types::Report;
-use weave_linux::bridge::is_port;
-use weave_linux::link::{Link, container_bridges};
-use weave_linux::named_bridge::{self, veth};
-use weave_linux::watch::{KernelChange, KernelWatcher};
-use weave_linux::{NetError, bandwidth, underlay};
+use weave_container_net::docker_veth;
+use weave_host_net::bandwidth;
+use weave_host_net::bridge::is_port;
+use weave_host_net::named_bridge;
+use weave_host_net::watch::{KernelChange, KernelWatcher};
+use weave_host_net::weave_link::WeaveLink;
 use weave_mesh::core::MeshInput;
 use weave_mesh::targets::HostAddressFamilies;
+use weave_netlink::link::{Link, container_bridges};
+use weave_netlink::{NetError, underlay};
 use weave_node::policy::{PolicyInput, PolicyOutput};
 use weave_node::{AddressUse, NodeInput, NodeReport};
 use weave_overlay::fastdp::datapath::{Datapath, DatapathError};
@@ -285,7 +288,7 @@ impl Worker {
             }
             WorkerCommand::Admit(port, answer) => {
                 let admitted = self.ports.admit(host, &mut self.overlays, &port).await;
-                let routed = if veth::is_adopted(&port.name) {
+                let routed = if docker_veth::is_adopted(&port.name) {
                     self.gateways.route(host).await
                 } else {
                     Ok(())
@@ -501,7 +504,7 @@ impl Worker {
 
         match change {
             KernelChange::LinkDeleted(link) => {
-                let is_part_of_gateway = link.is_gateway || named_bridge::is_link(&link);
+                let is_part_of_gateway = link.is_gateway() || named_bridge::is_link(&link);
                 let Link { index, name, .. } = *link;
                 self.secondary.on_deleted(host, index).await;
                 is_broken = self.ports.on_deleted(host, overlays, index, &name).await
@@ -509,7 +512,7 @@ impl Worker {
                     || self.devices.is_ours(host, overlays, index, &name);
 
                 // The container's address may pass to another host at once.
-                if veth::is_adopted(&name) {
+                if docker_veth::is_adopted(&name) {
                     self.route_gateways().await;
                 }
             }

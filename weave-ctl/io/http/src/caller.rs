@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use tokio::net::{TcpStream, UnixStream};
-use weave_linux::raw_netlink::{self, HEADER_LEN};
+use weave_netlink::raw_netlink::{self, HEADER_LEN};
 
 /// Owner of the remote end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -125,10 +125,10 @@ fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
             libc::IPV6_2292PKTOPTIONS,
         ),
     };
-    weave_types::sockopt::set(stream, level, enable, 1).ok()?;
+    weave_os::sockopt::set(stream, level, enable, 1).ok()?;
 
     let mut control = [0; 256];
-    let length = weave_types::sockopt::get(stream, level, read, &mut control).ok()?;
+    let length = weave_os::sockopt::get(stream, level, read, &mut control).ok()?;
     parse_interface(control.get(..length)?)
 }
 

@@ -20,9 +20,9 @@ use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weave_api_types::v1::Access;
+use weave_os::stream::Stream;
+use weave_os::{sockopt, unix_socket};
 use weave_sockets::{SocketClaim, SocketKey};
-use weave_types::stream::Stream;
-use weave_types::{sockopt, unix_socket};
 
 use super::caller::{Caller, CallerProcess};
 use super::guard::{self, HttpGuard};

@@ -123,7 +123,7 @@ impl NodeHandle {
         spec: NetworkSpec,
         holder: NetworkHolder,
     ) -> Result<Network, RequestError> {
-        let mut routes = weave_types::routes::read().map_err(RequestError::internal)?;
+        let mut routes = weave_os::route_table::read().map_err(RequestError::internal)?;
 
         // Docker has already created its bridge for this network, so ignore that bridge's route. It
         // can't belong to another network, as Docker never gives two bridges the same subnet.

@@ -30,10 +30,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 pub use snapshot::StoreSnapshot;
 
+use weave_firewall::expose::ExposedAddress;
+use weave_firewall::service::Service;
 use weave_ipam::persist::{IpamChanges, PersistedHead, PersistedIpam};
 use weave_ipam::ring::AddressRingEntry;
-use weave_linux::expose::ExposedAddress;
-use weave_linux::service::Service;
 use weave_node::{PeerIdentity, SavedNodeState, Updates};
 
 /// Name of the file in the data directory.

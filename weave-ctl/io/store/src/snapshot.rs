@@ -6,9 +6,9 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use weave_firewall::expose::ExposedAddress;
+use weave_firewall::service::Service;
 use weave_ipam::persist::{IpamChanges, PersistedIpam};
-use weave_linux::expose::ExposedAddress;
-use weave_linux::service::Service;
 
 use crate::disk::{Content, Disk, from_io};
 use crate::{

@@ -60,7 +60,7 @@ fn fill(store: &Store) -> StoredState {
 
     let exposed = vec![ExposedAddress::new(
         "10.32.0.5/12".parse().unwrap(),
-        weave_linux::gateway::Use::Gateway,
+        weave_firewall::gateway::Use::Gateway,
         false,
     )];
     store.save_exposed(&exposed).unwrap();

@@ -13,8 +13,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 use weave_mesh::heartbeats::TURN;
 use weave_mesh::targets::DialEffort;
+use weave_os::sockopt;
 pub use weave_types::socket_address::canonical;
-use weave_types::sockopt;
 
 /// Timeout of a connection attempt. Weave Net waits for the kernel's timeout, some minutes (wire.md
 /// 12.6).

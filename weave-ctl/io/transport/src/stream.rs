@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use libc::{IPPROTO_TCP, TCP_NOTSENT_LOWAT};
 use tokio::io::{AsyncRead, AsyncWrite};
-use weave_types::sockopt;
+use weave_os::sockopt;
 
 use super::establish::{EstablishedConnection, HEADER_TIMEOUT};
 use weave_mesh::handshake::{HEADER, STREAM, header};

@@ -1,21 +1,15 @@
 //! The configuration file: TOML without sections, whose keys are the names of the flags.
 
 use std::fmt::Write as _;
-use std::fs::Metadata;
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
-use weave_types::paths::absolute;
 
 use crate::{ConfigProblem, Error, Layer, OptionOrigin, schema};
 
 /// Path of the file, unless `WEAVE_CONFIG` names another.
 pub const DEFAULT_PATH: &str = "/etc/weave/config.toml";
-/// Maximum size of the file, in bytes.
-const MAX_SIZE: u64 = 1 << 20;
 /// Width of the template's comments, in characters.
 const WIDTH: usize = 80;
 const HEADER: &str = "\
@@ -27,7 +21,9 @@ const HEADER: &str = "\
 ## where each value comes from.
 ";
 
-fn error_at(path: &Path, line: usize, problem: ConfigProblem) -> Error {
+/// Creates the error for a line of the file, or for the whole file if `line` is 0.
+#[must_use]
+pub fn error_at(path: &Path, line: usize, problem: ConfigProblem) -> Error {
     Error {
         origin: OptionOrigin::File {
             path: path.to_owned(),
@@ -35,106 +31,6 @@ fn error_at(path: &Path, line: usize, problem: ConfigProblem) -> Error {
         },
         problem,
     }
-}
-
-/// Reads the file of this host. A missing file sets nothing.
-///
-/// # Errors
-/// As [`read`], or if a user other than root can change the file or a directory above it.
-pub fn load(path: &Path) -> Result<Layer, Error> {
-    match path.metadata() {
-        Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {
-            return Ok(Layer::default());
-        }
-        // This includes a loop of symbolic links.
-        Err(error) => {
-            return Err(error_at(
-                path,
-                0,
-                ConfigProblem::Unreadable(error.to_string()),
-            ));
-        }
-        Ok(_) => {}
-    }
-
-    match find_untrusted(&absolute(path)) {
-        Ok(None) => read(path),
-        Ok(Some(part)) => Err(error_at(path, 0, ConfigProblem::Untrusted(part))),
-        Err(error) => Err(error_at(
-            path,
-            0,
-            ConfigProblem::Unreadable(error.to_string()),
-        )),
-    }
-}
-
-/// Checks that only root can change what `path` leads to, as [`load`] does.
-///
-/// # Errors
-/// If the path leads nowhere. [`ErrorKind::PermissionDenied`] names the part that another user can change.
-pub fn check_trusted(path: &Path) -> io::Result<()> {
-    // This refuses a loop of symbolic links.
-    path.metadata()?;
-    let Some(part) = find_untrusted(absolute(path).components().as_path())? else {
-        return Ok(());
-    };
-
-    let why = format!(
-        "a user other than root can change {}: run 'chown root' and 'chmod go-w' on it",
-        part.display()
-    );
-    Err(io::Error::new(ErrorKind::PermissionDenied, why))
-}
-
-/// Returns a file, directory or symbolic link through which a user other than root can change what `path` leads to.
-fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
-    // Check from the root down, so that nobody can replace a part after its check.
-    let ancestors: Vec<_> = path.ancestors().collect();
-    for part in ancestors.into_iter().rev() {
-        let metadata = part.symlink_metadata()?;
-        if !is_protected(&metadata) {
-            return Ok(Some(part.to_owned()));
-        }
-
-        if metadata.is_symlink() {
-            // `components` strips a trailing slash, which would make the kernel follow a further
-            // link without its being checked.
-            let target = part.with_file_name(part.read_link()?);
-            if let Some(untrusted) = find_untrusted(target.components().as_path())? {
-                return Ok(Some(untrusted));
-            }
-        }
-    }
-
-    Ok(None)
-}
-
-fn is_protected(metadata: &Metadata) -> bool {
-    let mode = metadata.mode();
-    let others_can_write = mode & 0o002 != 0 || (metadata.gid() != 0 && mode & 0o020 != 0);
-    // In a sticky directory such as /tmp, only the owner of an entry can replace it. The mode of a
-    // link has no meaning.
-    let is_sticky = metadata.is_dir() && mode & 0o1000 != 0;
-    metadata.uid() == 0 && (!others_can_write || is_sticky || metadata.is_symlink())
-}
-
-/// Reads any file.
-///
-/// # Errors
-/// The first problem in the file, with its line.
-pub fn read(path: &Path) -> Result<Layer, Error> {
-    let unreadable = |why: String| error_at(path, 0, ConfigProblem::Unreadable(why));
-    if path
-        .metadata()
-        .is_ok_and(|file| !file.is_file() || file.len() > MAX_SIZE)
-    {
-        return Err(unreadable(
-            "it must be a regular file of at most 1 MiB".to_owned(),
-        ));
-    }
-
-    let text = std::fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
-    parse(&text, path)
 }
 
 /// Returns the number of the line that contains a byte offset, counting from 1.
@@ -146,7 +42,20 @@ fn line_at(text: &str, offset: usize) -> usize {
         .count()
 }
 
-pub(crate) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
+/// Parses the content of a configuration file. The `path` appears in errors, and as the origin of
+/// each value.
+///
+/// ```
+/// use std::path::Path;
+///
+/// let path = Path::new("/etc/weave/config.toml");
+/// assert!(weave_config::file::parse("mtu = 1376", path).is_ok());
+/// assert!(weave_config::file::parse("mut = 1376", path).is_err());
+/// ```
+///
+/// # Errors
+/// The first problem in the text, with its line.
+pub fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
     let table = DeTable::parse(text).map_err(|error| {
         let line = error.span().map_or(0, |span| line_at(text, span.start));
         // The parser's full message quotes the line, which may hold a misplaced secret.

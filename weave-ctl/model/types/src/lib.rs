@@ -1,13 +1,12 @@
 //! Types shared by all crates of weave: peer names, addresses, subnets, and formatting of sizes and
 //! times.
-#![deny(unsafe_code)]
+#![forbid(unsafe_code)]
 
 pub mod address;
 pub mod allowed;
 pub mod calendar;
 pub mod connection;
 pub mod fallback;
-pub mod file;
 pub mod file_names;
 pub mod hostname;
 pub mod ipv6_range;
@@ -17,15 +16,10 @@ pub mod path_table;
 pub mod paths;
 pub mod routes;
 pub mod socket_address;
-#[allow(unsafe_code, reason = "system calls")]
-pub mod sockopt;
 pub mod sources;
-#[cfg(feature = "stream")]
-pub mod stream;
 pub mod table;
 pub mod trusted;
 pub mod units;
-pub mod unix_socket;
 pub mod usable;
 
 /// Version of this program, as displayed and as sent to peers.

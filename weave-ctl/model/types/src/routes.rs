@@ -1,4 +1,4 @@
-//! IPv4 routes of the main table, from `/proc/net/route` (proc_net(5)).
+//! A host's IPv4 routes, which the subnets of named networks must avoid.
 
 use crate::address::Cidr;
 
@@ -10,32 +10,4 @@ pub struct Route {
     pub device: String,
     /// Whether the route has no gateway.
     pub is_on_link: bool,
-}
-
-/// Returns the routes in the network namespace of the calling thread.
-///
-/// # Errors
-/// If `/proc` cannot be read.
-pub fn read() -> std::io::Result<Vec<Route>> {
-    let table = std::fs::read("/proc/thread-self/net/route")?;
-    Ok(String::from_utf8_lossy(&table)
-        .lines()
-        .filter_map(parse)
-        .collect())
-}
-
-fn parse(line: &str) -> Option<Route> {
-    let fields: Vec<_> = line.split_whitespace().collect();
-    let number = |position: usize| u32::from_str_radix(fields.get(position)?, 16).ok();
-
-    let route = Route {
-        destination: Cidr {
-            addr: u32::from_be(number(1)?),
-            prefix_len: number(7)?.count_ones().try_into().ok()?,
-        },
-        device: (*fields.first()?).to_owned(),
-        is_on_link: number(2)? == 0,
-    };
-
-    (route.destination.prefix_len > 0).then_some(route)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weave_linux::firewall::blocking_chains::BlockingChain;
+use weave_firewall::blocking_chains::BlockingChain;
 use weave_types::address::IpNetwork;
 
 /// Descriptors that the daemon needs beyond those that it keeps open, for example to load BPF

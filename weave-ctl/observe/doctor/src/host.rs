@@ -1,9 +1,9 @@
 //! Checks of the host: kernel, bridge, firewall, routes, disk and limits.
 
 use weave_api_types::{Repairs, Report};
-use weave_linux::bridge::TAP;
-use weave_linux::firewall::blocking_chains::BlockingChain;
-use weave_linux::unprivileged;
+use weave_firewall::blocking_chains::BlockingChain;
+use weave_host_net::bridge::TAP;
+use weave_os::unprivileged;
 
 use super::facts::{PortRules, RouteOverlap};
 use super::{Finding, FindingCode, Fix, HostFacts, list, seconds};
@@ -389,5 +389,5 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
 /// Returns whether the interface is the host end of a container's interface, to which the daemon
 /// attaches its program when the interface is added to the bridge.
 pub(super) fn is_container(port: &str) -> bool {
-    port.starts_with(weave_linux::bridge::HOST_END)
+    port.starts_with(weave_host_net::bridge::HOST_END)
 }

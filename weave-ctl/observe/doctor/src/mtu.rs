@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weave_api_types::OverlayInUse;
 use weave_common::IPV6_MIN_MTU;
-use weave_linux::bridge::WEAVE_NET_MTU;
+use weave_host_net::bridge::WEAVE_NET_MTU;
 
 use super::{CheckInput, Finding, FindingCode, list};
 

@@ -71,7 +71,7 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
             ),
         ),
         Some(_) if view.facts.is_unprivileged => {
-            found.push(Finding::note(FindingCode::NoFastPath, weave_linux::unprivileged::NO_BPF))
+            found.push(Finding::note(FindingCode::NoFastPath, weave_os::unprivileged::NO_BPF))
         }
         Some(fast) => found.push(
             Finding::warning(

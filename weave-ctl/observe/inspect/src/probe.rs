@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use socket2::{Domain, Protocol, Socket, Type};
 use weave_common::policy::{ICMP, ICMPV6, TCP, UDP};
+use weave_container_net::container::Container;
+use weave_container_net::namespaces;
 use weave_dns_server::client::{self, LookupMode};
-use weave_linux::container::Container;
-use weave_linux::{Netlink, Netns, namespaces, underlay};
 use weave_names::search::SearchList;
+use weave_netlink::{Netlink, Netns, underlay};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_types::hostname::Hostname;
@@ -338,7 +339,7 @@ fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
         IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
     };
     let mut mtu = [0; size_of::<u32>()];
-    weave_types::sockopt::get(socket, level, name, &mut mtu)?;
+    weave_os::sockopt::get(socket, level, name, &mut mtu)?;
     Ok(u32::from_ne_bytes(mtu))
 }
 

@@ -139,7 +139,7 @@ impl<'a> Recorder<'a> {
         queries: &mut mpsc::Receiver<RecorderQuery>,
     ) -> anyhow::Result<Infallible> {
         let mut aggregates = AggregateMaps::open(&self.daemon.host.config().paths.bpf_dir)?;
-        let news = weave_linux::descriptors::watch_readable(aggregates.news()?)?;
+        let news = weave_os::descriptors::watch_readable(aggregates.news()?)?;
 
         // Discard what was counted before the start, as it is no longer known who had those
         // addresses.

@@ -1,7 +1,7 @@
 //! Errors in the form of the CNI specification.
 
 use serde_json::json;
-use weave_linux::NetError;
+use weave_netlink::NetError;
 use weave_node::RequestError;
 
 use super::version::CniVersion;

@@ -15,8 +15,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use tokio::sync::{Mutex, RwLock};
+use weave_container_net::ps;
 use weave_endpoints::{Endpoints, Record, Runtime, SavedNamespace};
-use weave_linux::{Netns, parse_mac, ps, routes};
+use weave_netlink::{Netns, parse_mac, routes};
 use weave_types::address::ipv4;
 
 use crate::call::PluginCall;

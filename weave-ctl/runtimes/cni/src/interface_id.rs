@@ -3,7 +3,7 @@
 use std::fmt;
 
 use sha2::{Digest, Sha256};
-use weave_linux::bridge::HOST_END;
+use weave_host_net::bridge::HOST_END;
 
 use super::config::ValidAttachment;
 

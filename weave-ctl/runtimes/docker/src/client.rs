@@ -13,7 +13,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
-use weave_linux::time_limit;
+use weave_process::time_limit;
 
 use super::engine::EngineAddress;
 use super::http::{ConnectionTask, TransportError, exchange, handshake, read_body};

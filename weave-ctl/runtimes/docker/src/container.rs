@@ -1,10 +1,12 @@
 //! Translates a Docker container into the record of its interface (cli.md 4.8).
 
+use weave_container_net::container::{self, Container};
+use weave_container_net::resolv_conf;
 use weave_endpoints::{ContainerFiles, Error, Record, Runtime};
-use weave_linux::container::{self, Container};
-use weave_linux::{NetError, resolv_conf};
+use weave_host_net::weave_link::WeaveLink;
 use weave_names::containers;
 use weave_names::search::SearchList;
+use weave_netlink::NetError;
 use weave_policy::workload::COMPOSE_SERVICE;
 
 use crate::DockerContainer;

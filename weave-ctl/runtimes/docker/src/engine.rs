@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use tokio::net::{TcpStream, UnixStream};
-use weave_types::stream::Stream;
+use weave_os::stream::Stream;
 
 use super::tls;
 

@@ -7,7 +7,7 @@ use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::task::JoinHandle;
-use weave_types::stream::Stream;
+use weave_os::stream::Stream;
 
 /// Error between the request and a usable response.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum TransportError {
     Json(#[from] serde_json::Error),
     /// No response within the timeout.
     #[error(transparent)]
-    Timeout(#[from] weave_linux::time_limit::TimedOut),
+    Timeout(#[from] weave_process::time_limit::TimedOut),
 }
 
 /// Background task that drives a connection; dropping it closes the connection.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 use weave_containers::ImageConfig;
-use weave_linux::bandwidth::{BandwidthLimits, InvalidLimit};
+use weave_host_net::bandwidth::{BandwidthLimits, InvalidLimit};
 use weave_types::sources::{self, InvalidSources, Sources};
 
 use crate::DockerContainer;

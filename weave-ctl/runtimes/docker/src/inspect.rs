@@ -128,8 +128,8 @@ impl NetworkEndpoint {
         self.address.as_deref()?.parse().ok()
     }
 
-    pub(crate) fn mac(&self) -> Option<weave_linux::Mac> {
-        weave_linux::parse_mac(self.mac_address.as_deref()?)
+    pub(crate) fn mac(&self) -> Option<weave_netlink::Mac> {
+        weave_netlink::parse_mac(self.mac_address.as_deref()?)
     }
 
     /// Returns whether the user has chosen the IPv4 address.

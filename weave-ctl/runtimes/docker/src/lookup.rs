@@ -10,7 +10,7 @@ use hyper::Method;
 use serde::Deserialize;
 use serde_json::Value;
 use weave_containers::{ContainerId, ContainerList};
-use weave_linux::NetError;
+use weave_netlink::NetError;
 
 use super::client::{self, DockerError, default_host};
 use super::image::{BoundedImageConfig, ImageResponse};

@@ -60,7 +60,7 @@ impl SavedPlacement {
     pub fn read(project: &str) -> Option<Self> {
         let path = directory_of(project)?.join(FILE_NAME);
 
-        weave_types::file::read_json_if_present(&path).unwrap_or_else(|_| Some(Self::default()))
+        weave_os::file::read_json_if_present(&path).unwrap_or_else(|_| Some(Self::default()))
     }
 
     /// Returns the placement of a container's project.

@@ -16,7 +16,7 @@ use tokio_rustls::rustls::{
     ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion, version,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use weave_types::stream::Stream;
+use weave_os::stream::Stream;
 
 #[expect(
     deprecated,

@@ -8,15 +8,16 @@
 use std::net::IpAddr;
 
 use futures_util::future::join_all;
-use weave_linux::bandwidth::{self, BandwidthLimits};
-use weave_linux::bridge::{HOST_END, is_port};
-use weave_linux::identity::PortIdentity;
-use weave_linux::link::Link;
-use weave_linux::marks::DeviceMark;
-use weave_linux::routes::{self, Route};
-use weave_linux::{
-    NetError, Netns, attach, container, former_addresses, namespaces, plugin_pair, ps,
-};
+use weave_container_net::{attach, container, former_addresses, namespaces, ps};
+use weave_host_net::bandwidth::{self, BandwidthLimits};
+use weave_host_net::bridge::{HOST_END, is_port};
+use weave_host_net::device_names::PLUGIN_HOST_END;
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
+use weave_netlink::routes::{self, Route};
+use weave_netlink::{NetError, Netns};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::sources::Sources;
@@ -34,7 +35,7 @@ impl Endpoints {
 
         // The previous daemon ended while it was attaching these ports. Those with a saved record
         // are created again later.
-        let unfinished: Vec<_> = ports.extract_if(.., |port| port.is_unfinished).collect();
+        let unfinished: Vec<_> = ports.extract_if(.., |port| port.is_unfinished()).collect();
         for port in unfinished {
             state.deleter.delete(&port).await?;
         }
@@ -107,7 +108,7 @@ impl Endpoints {
             (None, None)
                 if !awaits_docker
                     && !settings.is_kubernetes
-                    && !port.marks.contains(&DeviceMark::Labelled) =>
+                    && !port.has_mark(DeviceMark::Labelled) =>
             {
                 container.set_no_labels();
             }
@@ -180,7 +181,7 @@ impl Endpoints {
                 (Some(record), Ok(None)) if record.runtime.follows_docker() => slot.forget().await,
                 (Some(mut record), Ok(Some(port)))
                     if record.container.labels.is_none()
-                        && !port.marks.contains(&DeviceMark::Labelled)
+                        && !port.has_mark(DeviceMark::Labelled)
                         && !self.settings().is_kubernetes =>
                 {
                     record.container.set_no_labels();
@@ -242,12 +243,12 @@ impl EndpointsState {
         self.read_interface(&mut record, port, found.map(|found| &found.ns))
             .await?;
 
-        record.container.limits = Some(port.bandwidth);
+        record.container.limits = Some(port.bandwidth());
         record.options.dns = true;
         let sources = identity(port).map(|identity| identity.sources);
         record.chosen.sources = sources.filter(|sources| *sources != Sources::None);
 
-        if port.name.starts_with(plugin_pair::HOST_END) {
+        if port.name.starts_with(PLUGIN_HOST_END) {
             record.runtime = Runtime::Plugin;
 
             // Only the lost record has kept the allocator from giving these to another container.

@@ -16,15 +16,16 @@ use tokio::sync::oneshot;
 use tracing::Instrument as _;
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
-use weave_linux::attach::{AttachRequest, attach, reconfigure};
-use weave_linux::identity::PortIdentity;
-use weave_linux::link::{Link, check_name};
-use weave_linux::marks::DeviceMark;
-use weave_linux::named_bridge::veth;
-use weave_linux::routes::Route;
-use weave_linux::{
-    NetError, Netns, bandwidth, former_addresses, hosts_file, plugin_pair, underlay,
-};
+use weave_container_net::attach::{AttachRequest, attach, reconfigure};
+use weave_container_net::docker_veth;
+use weave_container_net::{former_addresses, hosts_file, plugin_pair};
+use weave_host_net::bandwidth;
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::{Link, check_name};
+use weave_netlink::routes::Route;
+use weave_netlink::{NetError, Netns, underlay};
 use weave_node_handle::IfRemoved;
 use weave_policy::records::Endpoint;
 use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
@@ -290,7 +291,7 @@ impl AttachTransaction {
             ..earlier
         };
 
-        if !weave_linux::bridge::is_port(&record.port) {
+        if !weave_host_net::bridge::is_port(&record.port) {
             return Err(Error::ForeignPort(record.port.clone()));
         }
         check_name(&record.interface.name)?;
@@ -301,7 +302,7 @@ impl AttachTransaction {
         let is_chosen = same.is_none()
             && record.runtime.owns_interface()
             && record.interface.mac.is_some()
-            && (record.container.has_chosen_mac || !veth::is_adopted(&record.port));
+            && (record.container.has_chosen_mac || !docker_veth::is_adopted(&record.port));
         let has_named_networks = state.control.node.networks().disjoint().next().is_some();
         if is_chosen && (has_named_networks || state.control.host.can_substitute_macs()) {
             record.interface.substitute_mac = Some(local_unicast(rand::random()));
@@ -911,7 +912,7 @@ impl EndpointsState {
         let identity = PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip))
             .seen_as(record.interface.substitute_mac)
             .allowing(record.sources().clone());
-        veth::adopt(
+        docker_veth::adopt(
             &self.nl,
             veth,
             &self.settings.bridge,
@@ -921,7 +922,7 @@ impl EndpointsState {
         .await?;
 
         let warnings = self.enforce(record).await?;
-        veth::open(&self.nl, &record.port).await?;
+        docker_veth::open(&self.nl, &record.port).await?;
 
         Ok(warnings)
     }
@@ -956,7 +957,7 @@ impl EndpointsState {
                     ..labels
                 })
             }
-            None if port.marks.contains(&DeviceMark::Labelled) => {
+            None if port.has_mark(DeviceMark::Labelled) => {
                 warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));
                 Labelling::Unknown(LABELS_LOST)
             }

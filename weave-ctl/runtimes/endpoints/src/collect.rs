@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use weave_linux::{container, namespaces};
+use weave_container_net::{container, namespaces};
 
 use crate::{EndpointSlot, Endpoints, Error, InterfaceRequest, Record, Runtime};
 
@@ -63,7 +63,7 @@ impl Endpoints {
             missing.earlier = std::mem::take(&mut missing.current);
 
             let vanished = self.0.port_vanished.notified();
-            if tokio::time::timeout_at(weave_linux::ticks::next(INTERVAL), vanished)
+            if tokio::time::timeout_at(weave_process::ticks::next(INTERVAL), vanished)
                 .await
                 .is_ok()
             {

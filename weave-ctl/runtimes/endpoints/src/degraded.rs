@@ -1,10 +1,10 @@
-//! Names the containers that [lack a feature](weave_linux::problems), for the report.
+//! Names the containers that [lack a feature](weave_process::problems), for the report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::Notice;
-use weave_linux::link::Link;
-use weave_linux::problems::{ContainerFeature, Problem};
+use weave_netlink::link::Link;
+use weave_process::problems::{ContainerFeature, Problem};
 
 use crate::Endpoints;
 

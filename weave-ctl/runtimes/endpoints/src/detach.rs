@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use futures_util::future::{join_all, try_join_all};
 use tracing::Instrument as _;
-use weave_linux::identity::PortIdentity;
-use weave_linux::{detach, multicast};
+use weave_container_net::detach;
+use weave_firewall::multicast;
+use weave_host_net::identity::PortIdentity;
 use weave_types::address::{IpNetwork, ipv4};
 
 use crate::{EndpointSlot, Error, Record, Runtime};

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_api_types::v1::{self, ErrorCode};
-use weave_linux::NetError;
-use weave_linux::bandwidth::InvalidLimit;
+use weave_host_net::bandwidth::InvalidLimit;
+use weave_netlink::NetError;
 use weave_types::ipv6_range::ImpliedAddress;
 use weave_types::network::NetworkName;
 

@@ -5,11 +5,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use weave_linux::gateway::Use;
-use weave_linux::hosts_file::{self, StaticHost};
-use weave_linux::netns::HOST_ROOT;
-use weave_linux::resolv_conf::{self, AddOutcome};
-use weave_linux::{NetError, Netlink, Netns, expose, underlay};
+use weave_container_net::hosts_file::{self, StaticHost};
+use weave_container_net::resolv_conf::{self, AddOutcome};
+use weave_firewall::expose;
+use weave_firewall::gateway::Use;
+use weave_netlink::netns::HOST_ROOT;
+use weave_netlink::{NetError, Netlink, Netns, underlay};
 use weave_types::address::{IpNetwork, ipv4};
 
 use crate::{EndpointsState, Record};

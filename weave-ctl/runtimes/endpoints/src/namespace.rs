@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use weave_linux::namespaces::FoundNamespace;
-use weave_linux::netns::HOST_ROOT;
-use weave_linux::{NetError, Netns, namespaces};
+use weave_container_net::namespaces;
+use weave_container_net::namespaces::FoundNamespace;
+use weave_netlink::netns::HOST_ROOT;
+use weave_netlink::{NetError, Netns};
 
 use crate::Error;
 

@@ -10,13 +10,15 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
-use weave_linux::attach::Interface;
-use weave_linux::bandwidth::BandwidthLimits;
-use weave_linux::bridge::is_port;
-use weave_linux::identity::PortIdentity;
-use weave_linux::link::Link;
-use weave_linux::{NetError, container};
+use weave_container_net::attach::Interface;
+use weave_container_net::container;
+use weave_host_net::bandwidth::BandwidthLimits;
+use weave_host_net::bridge::is_port;
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::weave_link::WeaveLink;
 use weave_names::entry::NameScope;
+use weave_netlink::NetError;
+use weave_netlink::link::Link;
 use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload};
 use weave_types::address::IpNetwork;
@@ -247,7 +249,7 @@ pub(crate) fn is_runtime_id(id: &str) -> bool {
 
 /// Returns what the alias of a port says about its container.
 pub(crate) fn identity(port: &Link) -> Option<PortIdentity> {
-    PortIdentity::from_alias(port.alias.as_deref()?)
+    port.identity()
 }
 
 impl Record {

@@ -1,8 +1,11 @@
-//! Beginning and end of a container's [secondary ports](weave_linux::secondary).
+//! Beginning and end of a container's [secondary ports](weave_container_net::secondary).
 
-use weave_linux::link::Link;
-use weave_linux::marks::DeviceMark;
-use weave_linux::{NetError, Netns, bridge, container_guard, secondary};
+use weave_container_net::{container_guard, secondary};
+use weave_host_net::bridge;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netns};
 use weave_reconciler::PendingInterface;
 
 use crate::record::is_runtime_id;
@@ -66,7 +69,10 @@ impl EndpointsState {
             return Ok(());
         }
 
-        for port in links.into_iter().filter(secondary::is_secondary) {
+        for port in links
+            .into_iter()
+            .filter(|link| link.has_mark(DeviceMark::Secondary))
+        {
             self.control.host.release_secondary_port(port).await?;
         }
 
@@ -104,7 +110,7 @@ impl EndpointsState {
     /// host.
     pub(crate) async fn release_secondary_ports(&self, links: &[Link]) -> Result<(), Error> {
         for port in secondary::orphans(links) {
-            if !port.marks.contains(&DeviceMark::Restricted) && !self.has_record_for(port).await? {
+            if !port.has_mark(DeviceMark::Restricted) && !self.has_record_for(port).await? {
                 self.control
                     .host
                     .release_secondary_port(port.clone())

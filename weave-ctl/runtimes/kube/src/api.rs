@@ -308,7 +308,7 @@ fn on_node(node: &str) -> String {
 }
 
 async fn with_timeout(response: impl Future<Output = kube::Result<Value>>) -> Result<Value> {
-    let response = weave_linux::time_limit::within(TIMEOUT, "the API server", response).await;
+    let response = weave_process::time_limit::within(TIMEOUT, "the API server", response).await;
     Ok(response??)
 }
 

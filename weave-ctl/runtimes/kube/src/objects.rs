@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::{Selector, SelectorExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use weave_linux::bandwidth::{BandwidthLimit, BandwidthLimits};
+use weave_host_net::bandwidth::{BandwidthLimit, BandwidthLimits};
 use weave_policy::Direction;
 
 /// Name of the DaemonSet, which weave shares with Weave Net.

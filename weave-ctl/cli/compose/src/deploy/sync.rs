@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 use data_encoding::{BASE64, HEXLOWER};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use weave_types::file::replace_durably;
+use weave_os::file::replace_durably;
 
 use super::protocol::Upload;
 use crate::project::quoted;

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use weave_api_types::v1::restore::{ConfirmRestore, RestoreProgress};
 use weave_client::output::progress;
-use weave_linux::Netlink;
-use weave_linux::bridge::is_port;
+use weave_host_net::bridge::is_port;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::Netlink;
 
 use crate::{Env, Failure, Outcome, out};
 
@@ -69,7 +70,7 @@ async fn wait_for_containers() -> Outcome {
         let links = netlink.links().await?;
         let mut ports = links
             .iter()
-            .filter(|link| is_port(&link.name) && !link.is_unfinished);
+            .filter(|link| is_port(&link.name) && !link.is_unfinished());
         if ports.all(|port| port.up) {
             return Ok(());
         }

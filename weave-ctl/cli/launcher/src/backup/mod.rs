@@ -16,7 +16,7 @@ pub(crate) use restore::check_not_interrupted;
 pub use restore::restore;
 use weave_daemon::host_key;
 use weave_daemon::store::{self, StoreSnapshot};
-use weave_types::file::replace_durably;
+use weave_os::file::replace_durably;
 use weave_types::file_names::{PASSWORD, PASSWORD_FILES};
 use weave_types::paths::absolute;
 
@@ -130,7 +130,7 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
         // root's.
         if is_policy_file(&name)
             && path.is_file()
-            && weave_config::file::check_trusted(&path).is_ok()
+            && weave_os::trusted_path::check_trusted(&path).is_ok()
         {
             let content = if_present(&path, fs::read_to_string)?;
             files.extend(content.map(|content| (name, content)));

@@ -12,9 +12,9 @@ use weave_daemon::host_key;
 use weave_daemon::restore::{PresentInterfaces, merge};
 use weave_daemon::saved_password::SavedPassword;
 use weave_daemon::store::{StoreError, StoreSnapshot};
-use weave_linux::process::lock::DaemonLock;
 use weave_membership::roster::Credentials;
-use weave_types::file::{replace_durably, replace_private};
+use weave_os::file::{replace_durably, replace_private};
+use weave_process::lock::DaemonLock;
 
 use super::format::{Backup, FormatError};
 use super::{STDIO, read_policies, store_file, sync_directory_of};

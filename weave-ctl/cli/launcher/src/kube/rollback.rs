@@ -20,22 +20,23 @@ use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use tokio::signal::unix::{SignalKind, signal};
 use weave_cni::directories::CONF_DIR;
 use weave_compat::data::{self, ExportedStateFile, HostHistory, placeholder};
+use weave_firewall::mesh_ports;
+use weave_firewall::weave_npc::NpcRules;
+use weave_host_net::bandwidth::{self, BandwidthLimits};
+use weave_host_net::bridge::is_port;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::migration;
+use weave_host_net::migration::WeaveNetMode;
 use weave_kube::api::{KubeApi, cause};
 use weave_kube::objects::{
     Container, DAEMON_CONTAINER, DAEMON_SET, NPC_CONTAINER, NetworkPolicy, Pod,
 };
 use weave_kube::settings::KubeSettings;
-use weave_linux::bandwidth::{self, BandwidthLimits};
-use weave_linux::bridge::is_port;
-use weave_linux::firewall::mesh_ports;
-use weave_linux::firewall::weave_npc::NpcRules;
-use weave_linux::marks::DeviceMark;
-use weave_linux::migration::WeaveNetMode;
-use weave_linux::process::lock::DaemonLock;
-use weave_linux::{Netlink, migration};
+use weave_netlink::Netlink;
 use weave_overlay::fastdp::attach;
 use weave_overlay::policy::{guard_exit, pins};
 use weave_policy::Direction;
+use weave_process::lock::DaemonLock;
 
 use super::{failed, on_node};
 use crate::{Env, Outcome, cni, need_root, note, reset};

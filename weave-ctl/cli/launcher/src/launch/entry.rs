@@ -17,10 +17,10 @@ use weave_client::output::progress;
 use weave_config::{Layer, OptionOrigin};
 use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
-use weave_linux::process::lock::DaemonLock;
 use weave_membership::roster::token::{DamagedToken, JoinToken, TOKEN_PREFIX};
 use weave_membership::roster::{Applicant, Credentials, HostRole, Roster, SecretKey};
 use weave_node_handle::peer_names;
+use weave_process::lock::DaemonLock;
 use weave_transport::{self as transport, IssuerConnection};
 
 use super::layers::ConfigLayers;

@@ -11,6 +11,7 @@ use weave_types::address::Cidr;
 use weave_types::network;
 
 use super::{password, saved};
+use crate::config_file;
 use crate::{Env, Failure, Outcome, Paths, note};
 
 /// Everything that configures a host. Each layer overrides those before it.
@@ -39,7 +40,7 @@ impl ConfigLayers {
     /// If the file or a variable is invalid.
     pub fn current(env: &Env) -> Result<Self, Failure> {
         let mut layers = saved::read(&env.paths).ok().flatten().unwrap_or_default();
-        layers.file = file::load(&env.config_file)?;
+        layers.file = config_file::load(&env.config_file)?;
         layers.given.entries.extend(env.layer()?.entries);
         Ok(layers)
     }

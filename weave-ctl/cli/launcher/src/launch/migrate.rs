@@ -17,11 +17,11 @@ use weave_compat::data;
 use weave_config::{Layer, OptionOrigin};
 use weave_daemon::options::LaunchOptions;
 use weave_docker::{ContainerAction, act_on_container, inspect_container};
-use weave_linux::Netlink;
-use weave_linux::firewall::weave_net_rules;
-use weave_linux::process::lock::DaemonLock;
+use weave_firewall::weave_net_rules;
+use weave_netlink::Netlink;
 use weave_operations::bridges;
-use weave_types::file::replace_private;
+use weave_os::file::replace_private;
+use weave_process::lock::DaemonLock;
 
 use super::flags::{LaunchArgs, flag_error, normalised};
 use super::layers::ConfigLayers;

@@ -9,11 +9,12 @@ use std::path::Path;
 
 use weave_client::env::PASSWORD;
 use weave_daemon::options::LaunchOptions;
+use weave_host_net::weave_link::WeaveLink;
 use weave_membership::roster::Credentials;
 
-use weave_linux::Netlink;
-use weave_linux::marks::DeviceMark;
+use weave_host_net::marks::DeviceMark;
 use weave_mesh::crypto::Password;
+use weave_netlink::Netlink;
 use zeroize::Zeroizing;
 
 use super::flags::LaunchArgs;
@@ -105,7 +106,7 @@ pub(super) fn check_lasting(path: &Path) -> io::Result<()> {
         return Err(io::Error::other("it is empty, or is not a regular file"));
     }
 
-    weave_config::file::check_trusted(path)
+    weave_os::trusted_path::check_trusted(path)
 }
 
 /// Uses the saved password if none was given, or one that `password change` has replaced. Returns a
@@ -137,7 +138,7 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
             let links = Netlink::current().await?.links().await?;
             let bridge = links
                 .iter()
-                .find(|link| link.marks.contains(&DeviceMark::Encrypted));
+                .find(|link| link.has_mark(DeviceMark::Encrypted));
             Ok(bridge.map(|bridge| format!("the bridge {} is marked", bridge.name)))
         })?,
     };

@@ -10,13 +10,15 @@ use serde::{Deserialize, Serialize};
 use weave_client::presence;
 use weave_config::{Layer, OptionOrigin, STICKY, file};
 use weave_daemon::host_key;
-use weave_linux::{Netlink, ipv6};
+use weave_host_net::ipv6;
+use weave_netlink::Netlink;
 
 use super::entry::ClusterEntryMode;
 use super::flags::{LaunchArgs, Mode};
 use super::layers::ConfigLayers;
 use super::options::{checked, fatal};
 use super::{password, saved, service};
+use crate::config_file;
 use crate::{Env, Failure, Outcome, block_on, need_root, note};
 
 /// Reminds the user of the options that came with the token, and that they have therefore never
@@ -67,7 +69,7 @@ pub(super) fn configure(
     let mut given = env.layer()?;
     given.entries.extend(args.flags.layer.entries.clone());
     given.entries.remove("token-file");
-    let file = file::load(&env.config_file);
+    let file = config_file::load(&env.config_file);
     let found = ConfigLayers {
         file: file.clone().unwrap_or_default(),
         given: given.clone(),
@@ -168,7 +170,7 @@ impl ConfiguredLaunch {
             .is_some_and(|saved| saved.failed_file.is_some());
         if has_failed
             || !env.config_file.exists()
-            || file::load(&env.config_file).as_ref() != Ok(&this.layers.file)
+            || config_file::load(&env.config_file).as_ref() != Ok(&this.layers.file)
         {
             if let Some(saved) = &saved {
                 this.layers.file.clone_from(&saved.file);
@@ -334,7 +336,7 @@ pub(crate) fn with_current_file(
     }
 
     let layers = ConfigLayers {
-        file: file::load(&env.config_file)?,
+        file: config_file::load(&env.config_file)?,
         failed_file: None,
         ..running.clone()
     };

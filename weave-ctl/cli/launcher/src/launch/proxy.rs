@@ -294,7 +294,7 @@ fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
         .find_map(|word| word.strip_prefix("--config-file="));
     let path = given.or(after.next().map(String::as_str));
     let path = root.join(path.unwrap_or(CONFIGURATION).trim_start_matches('/'));
-    let file: serde_json::Value = weave_types::file::read_json(&path).unwrap_or_default();
+    let file: serde_json::Value = weave_os::file::read_json(&path).unwrap_or_default();
 
     ["tls", "tlsverify", "tlscacert", "tlscert", "tlskey"]
         .into_iter()

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use weave_client::presence;
 use weave_daemon::options::LaunchOptions;
-use weave_linux::{NetError, Netlink, overlap, underlay};
+use weave_host_net::overlap;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::{NetError, Netlink, underlay};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::address::{Cidr, IpNetwork};
 
@@ -139,7 +141,7 @@ async fn find_conflict(
 
     // Routes show neither a peer behind a router, nor the /32 address of a cloud machine.
     let mut devices = nl.links().await?;
-    devices.retain(|link| !link.is_gateway && !bridges.contains(&link.name));
+    devices.retain(|link| !link.is_gateway() && !bridges.contains(&link.name));
     let mut own = underlay::addresses(&nl).await?;
     own.retain(|(index, _)| devices.iter().any(|link| link.index == *index));
 

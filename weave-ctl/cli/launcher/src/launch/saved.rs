@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use weave_client::presence::OPTIONS_FILE;
 use weave_daemon::saved_password::SavedPassword;
-use weave_types::file::replace_private;
+use weave_os::file::replace_private;
 use weave_types::file_names;
 use weave_types::paths::absolute;
 

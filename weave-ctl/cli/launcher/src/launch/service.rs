@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use weave_client::advice::FIRST_STEP;
-use weave_linux::process::lock::DaemonLock;
+use weave_process::lock::DaemonLock;
 
 use super::flags::LaunchArgs;
 use crate::{Env, Failure};

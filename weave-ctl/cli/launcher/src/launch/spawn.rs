@@ -11,7 +11,7 @@ use weave_client::systemctl;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::saved_password::SavedPassword;
 use weave_docker::tls::CERT_PATH_VARIABLE;
-use weave_linux::process::lock::DaemonLock;
+use weave_process::lock::DaemonLock;
 use weave_types::file_names;
 use weave_types::paths::absolute;
 

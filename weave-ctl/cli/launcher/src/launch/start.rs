@@ -20,9 +20,9 @@ use weave_client::presence;
 use weave_compat::data::HostHistory;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::{absent_addresses, absent_resolv_conf, data_loss, host_key, store};
-use weave_linux::Netlink;
-use weave_linux::firewall::blocking_chains;
-use weave_linux::process::lock::{DaemonLock, LockError};
+use weave_firewall::blocking_chains;
+use weave_netlink::Netlink;
+use weave_process::lock::{DaemonLock, LockError};
 
 use super::entry::{ClusterEntryMode, wait_for_other_commands};
 use super::flags::{Flags, LaunchArgs};

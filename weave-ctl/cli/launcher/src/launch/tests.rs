@@ -591,7 +591,7 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
     ] {
         std::fs::write(&path, format!("ipalloc-range = '10.2.0.0/16'\n{mistake}")).unwrap();
         let layers = layers::ConfigLayers {
-            file: weave_config::file::read(&path).unwrap(),
+            file: crate::config_file::read(&path).unwrap(),
             ..Default::default()
         };
 

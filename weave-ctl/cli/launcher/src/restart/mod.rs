@@ -34,7 +34,7 @@ pub(super) fn cancel(paths: &Paths, at_boot: AtBoot) -> bool {
     if standby::is_needed_by_docker(paths) {
         systemd::keep_standby();
         standby::expect_no_daemon(paths);
-    } else if weave_linux::process::lock::DaemonLock::holder(&paths.run_dir).is_none() {
+    } else if weave_process::lock::DaemonLock::holder(&paths.run_dir).is_none() {
         if standby::keeps_dns_port(&paths.run_dir) {
             // The standby process then releases the port, unless containers use it.
             standby::expect_no_daemon(paths);

@@ -13,7 +13,7 @@ use weave_client::systemctl::{
     SERVICE, is_available, is_restarting, property, property_of, systemctl, systemctl_command,
 };
 use weave_docker::tls::CERT_PATH_VARIABLE;
-use weave_types::file::replace_durably;
+use weave_os::file::replace_durably;
 use weave_types::paths::absolute;
 
 use super::{AtBoot, DETACHED};

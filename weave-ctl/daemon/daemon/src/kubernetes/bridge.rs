@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::host::AddHostAddresses;
 use weave_endpoints::{Endpoints, Wanted};
-use weave_linux::expose::Masquerade;
+use weave_firewall::expose::Masquerade;
 
 /// Maximum wait for an address, after which the caller reports the problem and tries again.
 const TIMEOUT: Duration = Duration::from_secs(120);

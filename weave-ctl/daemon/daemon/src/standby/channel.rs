@@ -90,7 +90,7 @@ pub(super) fn path(run_dir: &Path) -> PathBuf {
 /// Opens the listening socket of the standby process.
 pub(super) fn listen(run_dir: &Path) -> io::Result<Socket> {
     let path = path(run_dir);
-    weave_types::unix_socket::remove_stale(&path)?;
+    weave_os::unix_socket::remove_stale(&path)?;
     let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
     socket.bind(&SockAddr::unix(&path)?)?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use weave_dns_server::host_fallback::HostFallbackSettings;
 use weave_docker::service::standby as docker;
-use weave_types::file;
+use weave_os::file;
 
 /// File name in the run directory.
 const FILE_NAME: &str = "weave-dns.json";

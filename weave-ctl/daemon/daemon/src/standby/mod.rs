@@ -29,8 +29,8 @@ use channel::{StandbyChannel, StandbyRequest};
 pub use host_dns::{container_losses, keeps_dns_port, release_dns_port};
 pub(crate) use link::StandbyLink;
 pub use process::run;
-use weave_linux::process::helper::STANDBY;
-use weave_linux::process::lock::DaemonLock;
+use weave_process::helper::STANDBY;
+use weave_process::lock::DaemonLock;
 use weave_types::paths::Paths;
 
 /// Hidden subcommand that runs the standby process.

@@ -11,12 +11,13 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, bail};
 use weave_compat::data::{self as legacy, RETURNED, placeholder};
+use weave_firewall::expose;
+use weave_firewall::gateway::Use;
+use weave_firewall::weave_net_rules::{self, WeaveNetInstallation};
+use weave_firewall::weave_npc;
 use weave_ipam::allocator::IpamChanges;
-use weave_linux::firewall::weave_net_rules::{self, WeaveNetInstallation};
-use weave_linux::firewall::weave_npc;
-use weave_linux::gateway::Use;
-use weave_linux::link::Link;
-use weave_linux::{NetError, Netlink, expose};
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink};
 use weave_node::{
     KNOWN_PEERS_KEY, PeerIdentity, PeersToDial, RestoreHold, UDP_ADDRESSES_KEY, names,
 };
@@ -335,12 +336,12 @@ pub(super) async fn take_over_legacy_rules(options: &LaunchOptions) -> Result<()
 /// Removes the bridge's addresses whose purpose was lost with both the data and the firewall rules.
 /// They would otherwise count as exposed, like those that Weave Net leaves, and open the host.
 async fn remove_unexplained_addresses(nl: &Netlink, bridge: &Link) -> anyhow::Result<()> {
-    let rules = weave_linux::gateway::rules(nl.ns())
+    let rules = weave_firewall::gateway::rules(nl.ns())
         .await
         .unwrap_or_default();
 
     for address in expose::addresses(nl, bridge).await? {
-        if weave_linux::gateway::listed_uses(&rules, address).is_empty() {
+        if weave_firewall::gateway::listed_uses(&rules, address).is_empty() {
             tracing::warn!(
                 %address,
                 "removing an address from the bridge, because nothing shows what it was for"

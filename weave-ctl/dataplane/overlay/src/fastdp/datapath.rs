@@ -23,7 +23,7 @@ use weave_common::networks::NetworkId;
 use weave_common::{
     Config, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, PortSources, Span, host_ip,
 };
-use weave_linux::xfrm;
+use weave_host_net::xfrm;
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 

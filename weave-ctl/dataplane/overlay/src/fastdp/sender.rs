@@ -9,8 +9,8 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::SndBufForce;
 use socket2::{Domain, Socket, Type};
 use weave_common::{Heartbeat, NextHop, ip_addr};
-use weave_linux::arp::packet_address;
-use weave_types::sockopt;
+use weave_netlink::arp::packet_address;
+use weave_os::sockopt;
 
 /// Length of the VXLAN header, in bytes.
 const VXLAN_LEN: usize = 8;

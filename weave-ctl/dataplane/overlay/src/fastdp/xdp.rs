@@ -8,7 +8,7 @@ use aya::programs::links::{FdLink, PinnedLink};
 use aya::programs::xdp::XdpLink;
 use aya::programs::{Xdp, XdpMode};
 pub use weave_config::XdpPolicy;
-use weave_linux::driver::driver;
+use weave_netlink::driver::driver;
 
 use super::loader::links_dir;
 

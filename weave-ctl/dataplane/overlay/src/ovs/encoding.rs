@@ -4,9 +4,9 @@
 use std::net::IpAddr;
 
 use weave_common::{DECRYPTED_MARK, VXLAN_PRIORITY};
-use weave_linux::openvswitch::LOCAL_PORT;
-use weave_linux::openvswitch::genl::Attributes;
-use weave_linux::raw_netlink::{find, find_array};
+use weave_netlink::openvswitch::LOCAL_PORT;
+use weave_netlink::openvswitch::genl::Attributes;
+use weave_netlink::raw_netlink::{find, find_array};
 
 use super::rules::{
     FlowDecision, GROUPS, IngressPort, OuterHeaders, OvsFlowKey, SHORT_ID_MASK, ShortIdPair,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_common::{MAX_MACS, MacEntry, NeighbourTraffic};
-use weave_linux::Mac;
+use weave_netlink::Mac;
 use weave_paths::TrafficSource;
 use weave_types::Now;
 use weave_types::name::ShortId;

@@ -6,8 +6,8 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use weave_common::{Heartbeat, host_ip};
-use weave_linux::openvswitch::{FlowKeys, OvsClient};
 use weave_mesh::token_bucket::{RefillRate, TokenBucket};
+use weave_netlink::openvswitch::{FlowKeys, OvsClient};
 use weave_types::Now;
 
 use super::OvsDatapathStatus;

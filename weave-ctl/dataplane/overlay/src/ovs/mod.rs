@@ -22,9 +22,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context as _, Result, ensure};
 use weave_common::{Counters, Heartbeat, MAX_PORTS, NeighbourTraffic, NextHop};
-use weave_linux::Mac;
-use weave_linux::openvswitch::devices::DATAPATH;
-use weave_linux::openvswitch::{LookupCounters, OvsClient, UpcallSocket};
+use weave_host_net::ovs_devices::DATAPATH;
+use weave_netlink::Mac;
+use weave_netlink::openvswitch::{LookupCounters, OvsClient, UpcallSocket};
 
 use crate::backend::{Backend, LearntMac};
 use crate::fastdp::datapath::{Datapath, DatapathError, vxlan_name};

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use weave_common::{FLOOD_SLEEVE, NextHop, host_ip, ip_addr};
-use weave_linux::Mac;
+use weave_netlink::Mac;
 use weave_types::Now;
 
 use crate::forwarding::ForwardingTables;

@@ -23,7 +23,7 @@ pub(super) fn write(path: &Path, hops: &BTreeMap<u32, NextHop>) -> io::Result<()
         )
     });
 
-    weave_types::file::replace(path, lines.collect::<String>())
+    weave_os::file::replace(path, lines.collect::<String>())
 }
 
 /// Returns the next hops that can be read. Traffic to other peers pauses until they are connected.

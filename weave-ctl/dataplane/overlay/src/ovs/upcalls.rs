@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use weave_linux::openvswitch::UpcallSocket;
+use weave_netlink::openvswitch::UpcallSocket;
 use weave_paths::SAMPLE_INTERVAL;
 
 use super::kernel::KernelFlows;

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use weave_linux::netns::Netns;
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
+use weave_netlink::netns::Netns;
 use weave_paths::SessionId;
 use weave_testkit::in_new_netns;
 use weave_types::name::PeerName;

@@ -16,9 +16,9 @@ use libc::{BPF_A, BPF_ABS, BPF_ALU, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_MOD, BP
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::AttachReusePortCbpf;
 use socket2::{Domain, Protocol, Socket as RawSocket, Type};
+use weave_os::sockopt;
 use weave_paths::esp::NAT_T_SPI_BITS;
 use weave_sockets::{SocketClaim, SocketKey};
-use weave_types::sockopt;
 
 use super::socket::{DualSocket, FamilySocket};
 

@@ -19,8 +19,8 @@ use nix::sys::socket::{
 use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
+use weave_os::sockopt::{self, set};
 use weave_sockets::{SocketClaim, SocketKey};
-use weave_types::sockopt::{self, set};
 
 /// Maximum number of packets in one message that all kernels support.
 pub(crate) const MAX_SEGMENTS: usize = 64;

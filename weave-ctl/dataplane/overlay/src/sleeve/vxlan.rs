@@ -11,7 +11,7 @@ use std::sync::Arc;
 use socket2::Socket;
 use weave_common::esp::EspFrameTrailer;
 use weave_common::{MAX_PEERS, NextHop as KernelHop, host_ip};
-use weave_linux::arp::packet_address;
+use weave_netlink::arp::packet_address;
 
 use super::NextHop;
 use super::shared::ThreadContext;

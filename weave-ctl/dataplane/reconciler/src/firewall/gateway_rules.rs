@@ -1,11 +1,11 @@
-//! Keeps the [rules for the gateways of named networks](weave_linux::named_bridge::rules).
+//! Keeps the [rules for the gateways of named networks](weave_firewall::named_gateways).
 
 use std::collections::BTreeSet;
 
 use tokio::sync::{Mutex, watch};
-use weave_linux::NetError;
-use weave_linux::firewall::managed::ManagedTable;
-use weave_linux::named_bridge::rules;
+use weave_firewall::managed::ManagedTable;
+use weave_firewall::named_gateways;
+use weave_netlink::NetError;
 use weave_types::address::IpNetwork;
 
 use crate::Repairs;
@@ -22,7 +22,7 @@ impl Default for GatewayRules {
     fn default() -> Self {
         Self {
             subnets: watch::Sender::default(),
-            table: Mutex::new(ManagedTable::new(rules::TABLES)),
+            table: Mutex::new(ManagedTable::new(named_gateways::TABLES)),
         }
     }
 }
@@ -49,7 +49,7 @@ impl GatewayRules {
         };
 
         let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
-        let script = rules::script(
+        let script = named_gateways::script(
             &bridge.name,
             bridge.mac.unwrap_or_default(),
             &host.config.options.docker_bridge,

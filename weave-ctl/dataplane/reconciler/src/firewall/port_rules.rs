@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
-use weave_linux::Netlink;
-use weave_linux::firewall::clear_vxlan::EncryptedVxlan;
-use weave_linux::firewall::managed::ManagedTable;
-use weave_linux::firewall::mesh_ports::{self, MeshPorts};
-use weave_linux::link::Link;
+use weave_firewall::clear_vxlan::EncryptedVxlan;
+use weave_firewall::managed::ManagedTable;
+use weave_firewall::mesh_ports::{self, MeshPorts};
+use weave_netlink::Netlink;
+use weave_netlink::link::Link;
 
 use crate::{Config, Repairs};
 

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
-use weave_linux::firewall::dns_redirect::DnsRedirect;
-use weave_linux::firewall::iptables::{self, Backends, IptablesChains};
-use weave_linux::firewall::{AcceptedTraffic, blocking_chains, firewalld};
-use weave_linux::gateway::GatewaySubnet;
-use weave_linux::link::Link;
-use weave_linux::service::rules::Frontend;
-use weave_linux::{NetError, Netlink};
+use weave_firewall::dns_redirect::DnsRedirect;
+use weave_firewall::gateway::GatewaySubnet;
+use weave_firewall::iptables::{self, Backends, IptablesChains};
+use weave_firewall::service::rules::Frontend;
+use weave_firewall::{AcceptedTraffic, blocking_chains, firewalld};
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink};
 
 use crate::{Config, Repairs};
 

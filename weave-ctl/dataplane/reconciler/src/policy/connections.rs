@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use tokio::task::block_in_place;
 use weave_common::policy::{TCP, UDP};
-use weave_linux::connections::{self, SocketConnection};
-use weave_linux::problems::ContainerFeature;
-use weave_linux::service::conntrack::{self, TrackedFlow};
-use weave_linux::{Netlink, Netns};
+use weave_container_net::connections::{self, SocketConnection};
+use weave_firewall::service::conntrack::{self, TrackedFlow};
+use weave_netlink::{Netlink, Netns};
 use weave_overlay::policy::{Enforcer, NameMaps};
 use weave_policy::Direction;
 use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Port;
 use weave_policy::world::{LocalPort, World};
+use weave_process::problems::ContainerFeature;
 
 /// Number of sockets above which a change of the rules lists none of a container.
 const MAX_SOCKETS: usize = 1 << 18;
@@ -42,7 +42,7 @@ pub(super) async fn containers<'a>(
     world: &'a World,
     ports: Vec<u32>,
 ) -> Vec<PolicedContainer<'a>> {
-    let mut namespaces = weave_linux::namespaces::NamespaceFinder::default();
+    let mut namespaces = weave_container_net::namespaces::NamespaceFinder::default();
     let mut found = Vec::new();
     for ifindex in ports {
         if let Some(port) = world.ports.get(&ifindex)

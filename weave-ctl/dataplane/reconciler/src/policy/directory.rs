@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 use weave_config::POLICY_DIR;
-use weave_config::file::check_trusted;
 use weave_node::NodeInput;
 use weave_node::policy::{PolicyDirectory, PolicyInput};
 use weave_node_handle::NodeHandle;
+use weave_os::trusted_path::check_trusted;
 use weave_policy::yaml;
 
 /// Interval at which the directory is listed. Notifications would miss links, mounts, and a
@@ -47,7 +47,7 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
 
         // Most hosts have no such directory.
         let is_missing = matches!(published, Some(Err((io::ErrorKind::NotFound, _))));
-        weave_linux::ticks::wait(if is_missing {
+        weave_process::ticks::wait(if is_missing {
             SEARCH_INTERVAL
         } else {
             POLL_INTERVAL

@@ -1,9 +1,10 @@
-//! Keeps a [guard](weave_linux::container_guard) in each container with enforced rules.
+//! Keeps a [guard](weave_container_net::container_guard) in each container with enforced rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_linux::container_guard::{self, ContainerGuard};
-use weave_linux::{NetError, Netlink, namespaces};
+use weave_container_net::container_guard::{self, ContainerGuard};
+use weave_container_net::namespaces;
+use weave_netlink::{NetError, Netlink};
 use weave_node::policy::ContainerInterfaces;
 use weave_policy::world::World;
 

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use weave_common::policy::Settings;
-use weave_linux::marks::DeviceMark;
-use weave_linux::{NetError, Netlink};
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::{NetError, Netlink};
 use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::{Enforcer, pins};
 use weave_policy::compile::PolicyTables;
@@ -59,7 +60,7 @@ pub(crate) async fn close_if_rules_are_lost(
     let links = nl.links().await?;
     if !links
         .iter()
-        .any(|link| link.marks.contains(&DeviceMark::Restricted))
+        .any(|link| link.has_mark(DeviceMark::Restricted))
     {
         return Ok(());
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::task::block_in_place;
 use weave_dns_server::egress::EgressOpening;
-use weave_linux::{Netlink, underlay};
+use weave_netlink::{Netlink, underlay};
 use weave_overlay::policy::{Enforcer, UseEvidence};
 use weave_policy::compile::PolicyTables;
 use weave_policy::domains::NameResolution;

@@ -2,9 +2,10 @@
 //! proxies.
 
 use tokio::task::block_in_place;
-use weave_linux::firewall::managed::ManagedTable;
-use weave_linux::firewall::policy_table;
-use weave_linux::{NetError, Netns, named_bridge};
+use weave_firewall::managed::ManagedTable;
+use weave_firewall::policy_table;
+use weave_host_net::named_bridge;
+use weave_netlink::{NetError, Netns};
 use weave_policy::kubernetes::node_ports;
 use weave_policy::published::CheckedInterfaces;
 use weave_policy::world::World;

@@ -5,10 +5,11 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
 use weave_dns_server::client_networks::{SecondaryClient, SecondaryClients};
-use weave_linux::bridge::is_port;
-use weave_linux::gwbridge;
-use weave_linux::identity::PortIdentity;
-use weave_linux::link::Link;
+use weave_host_net::bridge::is_port;
+use weave_host_net::device_names::GWBRIDGE;
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::link::Link;
 use weave_node::policy::{FreeSources, OtherInterfaces};
 use weave_types::address::{self, IpNetwork};
 use weave_types::sources::Sources;
@@ -50,7 +51,7 @@ impl<'a> PortOwners<'a> {
             ports.push(OwnedPort {
                 link,
                 addresses: identity.addrs,
-                is_on_gateway_bridge: secondary.bridge.as_deref() == Some(gwbridge::NAME),
+                is_on_gateway_bridge: secondary.bridge.as_deref() == Some(GWBRIDGE),
                 is_podman_exit: secondary
                     .bridge
                     .as_deref()

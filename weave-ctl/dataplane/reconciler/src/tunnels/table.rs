@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use weave_common::esp::SLOTS;
 use weave_common::{NextHop, ip_addr};
-use weave_linux::xfrm::{Direction, EspPolicy, EspState, PolicyScope};
+use weave_host_net::xfrm::{Direction, EspPolicy, EspState, PolicyScope};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_overlay::fastdp::esp::GRACE;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict, Side};
-use weave_linux::underlay;
+use weave_netlink::underlay;
 use weave_node::policy::PolicyView;
 use weave_node::{ReportDetail, RequestError};
 

@@ -7,7 +7,7 @@ use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
 use weave_common::policy::UDP;
 use weave_dns_server::client::LookupMode;
 use weave_dns_server::server::PORT as DNS_PORT;
-use weave_linux::Netns;
+use weave_netlink::Netns;
 use weave_node::RequestError;
 use weave_policy::domains::{NameResolution, NameRules};
 use weave_policy::workload::Port;

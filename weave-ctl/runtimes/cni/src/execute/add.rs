@@ -7,18 +7,20 @@ use std::time::Duration;
 
 use serde_json::json;
 use weave_api_types::v1::addresses::AddressUse;
+use weave_container_net::attach;
 use weave_endpoints::control::{AddressLifetime, AddressPreference};
 use weave_endpoints::host::AddHostAddresses;
 use weave_endpoints::{
     EndpointContainer, EndpointSlot, Error, Options, Record, Runtime, SavedNamespace, Wanted,
     check_network, qualify,
 };
-use weave_linux::bandwidth::{BandwidthLimit, BandwidthLimits};
-use weave_linux::gateway::Use;
-use weave_linux::problems::ContainerFeature;
-use weave_linux::{Netns, attach, ipv6, mac_text, parse_mac};
+use weave_firewall::gateway::Use;
+use weave_host_net::bandwidth::{BandwidthLimit, BandwidthLimits};
+use weave_host_net::ipv6;
+use weave_netlink::{Netns, mac_text, parse_mac};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
+use weave_process::problems::ContainerFeature;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::network::NetworkName;
 use weave_types::sources;
@@ -206,7 +208,7 @@ impl Cni {
         let plan = move |addresses: &[IpNetwork]| {
             plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through)
                 .into_iter()
-                .map(|route| weave_linux::routes::Route {
+                .map(|route| weave_netlink::routes::Route {
                     destination: (route.dst.network(), route.dst.prefix()),
                     gateway: route.gw,
                 })

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weave_endpoints::{Error, Record, Runtime};
-use weave_linux::expose::OWNER;
-use weave_linux::gateway::Use;
+use weave_firewall::expose::OWNER;
+use weave_firewall::gateway::Use;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::network::{Network, NetworkHolder};
 

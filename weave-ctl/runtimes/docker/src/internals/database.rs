@@ -13,9 +13,10 @@ use anyhow::{Context as _, Result};
 use memchr::memmem;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
+use weave_container_net::plugin_pair;
 use weave_endpoints::PendingInterface;
-use weave_linux::identity::PortIdentity;
-use weave_linux::{Mac, parse_mac, plugin_pair};
+use weave_host_net::identity::PortIdentity;
+use weave_netlink::{Mac, parse_mac};
 use weave_types::address::{Cidr, network};
 
 use crate::{DockerContainer, availability, client};

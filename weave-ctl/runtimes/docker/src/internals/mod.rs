@@ -16,9 +16,9 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Map, Value};
 use weave_containers::ContainerId;
-use weave_linux::file_lease::FileLease;
-use weave_linux::problems::ContainerFeature;
-use weave_types::file::read_json;
+use weave_os::file::read_json;
+use weave_os::file_lease::FileLease;
+use weave_process::problems::ContainerFeature;
 
 pub(crate) use self::database::{
     container, container_in, container_with, current_data_root, other_interfaces,

@@ -12,14 +12,16 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
+use weave_container_net::container_guard::ContainerGuard;
+use weave_container_net::docker_veth;
+use weave_container_net::plugin_pair;
 use weave_containers::{AddressRequest, ContainerId, StartRefusal, StartingContainer};
 use weave_endpoints::{EndpointSlot, Endpoints, InterfaceRequest, Record, Runtime, Wanted};
-use weave_linux::container_guard::ContainerGuard;
-use weave_linux::link::Link;
-use weave_linux::named_bridge::veth;
-use weave_linux::netns::HOST_ROOT;
-use weave_linux::{Mac, Netlink, Netns, plugin_pair};
+use weave_host_net::weave_link::WeaveLink;
 use weave_names::containers::DnsClient;
+use weave_netlink::link::Link;
+use weave_netlink::netns::HOST_ROOT;
+use weave_netlink::{Mac, Netlink, Netns};
 use weave_types::address::Cidr;
 
 use super::DockerHost;
@@ -81,7 +83,7 @@ pub(super) async fn adopt(
     mac: Mac,
     container: weave_endpoints::EndpointContainer,
 ) -> Result<(), weave_endpoints::Error> {
-    let port = plugin_pair::port(&veth::endpoint_id(address.addr.into()));
+    let port = plugin_pair::port(&docker_veth::endpoint_id(address.addr.into()));
 
     let mut slot = endpoints.lock(&port).await;
 
@@ -147,7 +149,7 @@ impl VethAdoption {
 
         self.bridge = self.host.open_gateway(self.request.address).await?.index;
 
-        let earlier = veth::waiting(self.netlink(), self.bridge).await?;
+        let earlier = docker_veth::waiting(self.netlink(), self.bridge).await?;
         self.earlier_veths = earlier.iter().map(|veth| veth.index).collect();
 
         Ok(())
@@ -160,14 +162,14 @@ impl VethAdoption {
             .endpoints
             .records(|record: &Record| {
                 weave_types::address::ipv4(&record.networks()).any(|own| subnet.contains(own.addr))
-                    && veth::is_adopted(&record.port)
+                    && docker_veth::is_adopted(&record.port)
             })
             .await;
 
         // A record outlives its port if the release of its address was missed.
         let ports = self
             .netlink()
-            .links_where(|port| veth::is_adopted(&port.name))
+            .links_where(|port| docker_veth::is_adopted(&port.name))
             .await;
         let ports: BTreeSet<String> = ports.into_iter().flatten().map(|port| port.name).collect();
         let connected = records
@@ -325,7 +327,7 @@ impl VethAdoption {
         let waited = timeout(VETH_TIMEOUT, self.wait_for_veth()).await;
         let veth = waited.context("Docker has made no interface")??;
 
-        veth::hold(self.netlink(), &veth).await?;
+        docker_veth::hold(self.netlink(), &veth).await?;
         self.veth = Some(veth);
         self.turn = None;
 
@@ -334,7 +336,7 @@ impl VethAdoption {
 
     async fn wait_for_veth(&self) -> Result<Link> {
         loop {
-            let waiting = veth::waiting(self.netlink(), self.bridge).await?;
+            let waiting = docker_veth::waiting(self.netlink(), self.bridge).await?;
 
             // Docker's last step with the host end is to set it up.
             let new_veth = waiting

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use weave_api_types::Notice;
 use weave_containers::{ContainerId, TrackerEvent};
-use weave_linux::problems;
 use weave_node::ContainerLife;
+use weave_process::problems;
 
 use super::{DockerHost, LifecycleHandle};
 use crate::events::{self, EngineEvent};

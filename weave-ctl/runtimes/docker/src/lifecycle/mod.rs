@@ -25,12 +25,12 @@ use weave_containers::{
     UpdateFailure, UpdateOutcome, UpdateStep,
 };
 use weave_endpoints::Endpoints;
-use weave_linux::link::Link;
-use weave_linux::problems;
-use weave_linux::ticks;
 use weave_names::entry::Readiness;
+use weave_netlink::link::Link;
 use weave_node::NodeInput;
 use weave_policy::world::World;
+use weave_process::problems;
+use weave_process::ticks;
 use weave_types::Now;
 use weave_types::address::Cidr;
 

@@ -11,15 +11,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::{sleep, timeout};
+use weave_container_net::container_guard::{self, ContainerGuard};
+use weave_container_net::{namespaces, plugin_pair};
 use weave_containers::{
     AddressRequest, ContainerId, EndpointId, JoinRequest, JoiningContainer, Restriction,
     SavedContainer, StartOutcome, StartStep,
 };
-use weave_linux::container_guard::{self, ContainerGuard};
-use weave_linux::link::Link;
-use weave_linux::netns::HOST_ROOT;
-use weave_linux::{NetError, Netlink, Netns, namespaces, plugin_pair, routes};
 use weave_names::containers::DnsClient;
+use weave_netlink::link::Link;
+use weave_netlink::netns::HOST_ROOT;
+use weave_netlink::{NetError, Netlink, Netns, routes};
 
 use super::DockerHost;
 use super::adoption::{VethAdoption, starting_key};

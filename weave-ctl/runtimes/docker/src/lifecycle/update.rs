@@ -7,19 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use weave_container_net::container::Container;
+use weave_container_net::container_guard::{self, ContainerGuard};
+use weave_container_net::docker_veth;
+use weave_container_net::{namespaces, plugin_pair};
 use weave_containers::{
     ContainerId, ContainerNetwork, ContainerStatus, EndpointId, FailureKind, RunningContainer,
     SavedContainer, StopSettings, UpdateFailure, UpdateOutcome, UpdateStep,
 };
 use weave_endpoints::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted, qualify};
-use weave_linux::container::Container;
-use weave_linux::container_guard::{self, ContainerGuard};
-use weave_linux::named_bridge::veth;
-use weave_linux::problems::ContainerFeature;
-use weave_linux::process::{kill, stderr};
-use weave_linux::{NetError, namespaces, plugin_pair};
+use weave_host_net::weave_link::WeaveLink;
 use weave_names::containers::{self, DnsClient};
+use weave_netlink::NetError;
 use weave_node::{ContainerLife, RequestError};
+use weave_process::problems::ContainerFeature;
+use weave_process::{kill, stderr};
 use weave_types::address::Cidr;
 
 use super::adoption::{self, starting_key};
@@ -314,7 +316,7 @@ impl UpdateJob {
         }
 
         // The address may have passed to another container since the inspection.
-        let id = veth::endpoint_id(endpoint.ipv4_address()?);
+        let id = docker_veth::endpoint_id(endpoint.ipv4_address()?);
         let port = plugin_pair::port(&id);
         let records = self
             .endpoints()
@@ -339,11 +341,11 @@ impl UpdateJob {
             }
 
             if let Some(address) = self.bridge_address(endpoint)
-                && veth::waiting_for(self.endpoints().netlink(), address, &opened.ns)
+                && docker_veth::waiting_for(self.endpoints().netlink(), address, &opened.ns)
                     .await?
                     .is_some()
             {
-                let id = EndpointId::new(veth::endpoint_id(address.addr.into()));
+                let id = EndpointId::new(docker_veth::endpoint_id(address.addr.into()));
                 self.ours.insert(endpoint.network.clone(), id.clone());
                 unadopted.push(id);
             } else {
@@ -382,7 +384,7 @@ impl UpdateJob {
         }
 
         let port = match self.bridge_address(endpoint) {
-            Some(address) => plugin_pair::port(&veth::endpoint_id(address.addr.into())),
+            Some(address) => plugin_pair::port(&docker_veth::endpoint_id(address.addr.into())),
             None => plugin_pair::port(&endpoint.id),
         };
         matches!(self.endpoints().netlink().find_link(&port).await, Ok(None))
@@ -506,7 +508,8 @@ impl UpdateJob {
         // A start that is only slow must not take a later veth for this one.
         let _turn = adoption::take_turn(self.endpoints(), address).await;
         let waiting =
-            veth::waiting_for(self.endpoints().netlink(), address, &self.opened()?.ns).await?;
+            docker_veth::waiting_for(self.endpoints().netlink(), address, &self.opened()?.ns)
+                .await?;
 
         if let Some(veth) = waiting {
             let mut container = self.found()?.for_port()?;

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
+use weave_container_net::plugin_pair;
 use weave_endpoints::control::{ANONYMOUS, AddressLifetime, AddressPreference};
 use weave_endpoints::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted};
-use weave_linux::{Mac, plugin_pair};
+use weave_netlink::Mac;
 use weave_node::{ReportDetail, RequestError};
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;

@@ -198,7 +198,7 @@ async fn list_failed(host: &str) -> Result<Vec<FailedContainer>, DockerError> {
                 // Docker's calls don't name the container, and it keeps nothing of a refusal but
                 // the text.
                 was_refused: error.contains(UNAVAILABLE_CODE),
-                was_interrupted: error.contains(weave_linux::plugin_pair::GUEST_END),
+                was_interrupted: error.contains(weave_container_net::plugin_pair::GUEST_END),
                 parent: text_at(&details, "/HostConfig/NetworkMode")
                     .strip_prefix("container:")
                     .map(str::to_owned),

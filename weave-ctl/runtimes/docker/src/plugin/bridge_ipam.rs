@@ -9,9 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde_json::{Value, json};
+use weave_container_net::docker_veth;
 use weave_containers::{AddressRequest, EndpointId};
-use weave_linux::Mac;
-use weave_linux::named_bridge::veth;
+use weave_netlink::Mac;
 use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
 
 use super::PluginRefusal;
@@ -231,7 +231,7 @@ impl<B: PluginBackend> Plugin<B> {
             .ok_or(PluginRefusal::Outside(taken.ip()))?;
 
         let request = AddressRequest {
-            endpoint: EndpointId::new(veth::endpoint_id(address.addr.into())),
+            endpoint: EndpointId::new(docker_veth::endpoint_id(address.addr.into())),
             network_id,
             address,
             mac,
@@ -285,7 +285,7 @@ impl<B: PluginBackend> Plugin<B> {
         pool: AddressPool,
         address: Ipv4Addr,
     ) -> Result<(), PluginRefusal> {
-        let endpoint = veth::endpoint_id(address);
+        let endpoint = docker_veth::endpoint_id(address);
         self.leave(&endpoint).await;
         self.delete_endpoint(&endpoint).await;
 
@@ -340,7 +340,7 @@ fn mac_of(request: &PluginRequest) -> Result<Option<Mac>, PluginRefusal> {
     let Some(text) = request.option(MAC_OPTION).and_then(Value::as_str) else {
         return Ok(None);
     };
-    let mac = weave_linux::parse_mac(text)
+    let mac = weave_netlink::parse_mac(text)
         .ok_or_else(|| PluginRefusal::Address("MAC", text.to_owned()))?;
 
     Ok(Some(mac))

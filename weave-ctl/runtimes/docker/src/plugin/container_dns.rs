@@ -24,11 +24,11 @@ use tokio::sync::{oneshot, watch};
 use weave_dns_server::server::{DnsServer, DnsServerHandle, DnsSockets};
 use weave_dns_server::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_endpoints::{Endpoints, Runtime};
-use weave_linux::Netns;
-use weave_linux::netns::NetnsId;
-use weave_linux::problems::ContainerFeature;
-use weave_linux::redirect::Redirect;
+use weave_firewall::redirect::Redirect;
 use weave_names::containers::DnsClient;
+use weave_netlink::Netns;
+use weave_netlink::netns::NetnsId;
+use weave_process::problems::ContainerFeature;
 use weave_sockets::{DnsPart, SocketClaim, SocketKey};
 
 /// Interval at which the sockets of containers that have gone are looked for.

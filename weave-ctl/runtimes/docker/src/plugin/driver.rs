@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use weave_container_net::plugin_pair;
 use weave_containers::{EndpointId, JoinAdmission, JoinRequest, TrackerEvent};
-use weave_linux::netns::HOST_ROOT;
-use weave_linux::{Mac, Netns, mac_text, plugin_pair};
+use weave_netlink::netns::HOST_ROOT;
+use weave_netlink::{Mac, Netns, mac_text};
 use weave_types::address::{IpNetwork, ipv4, network};
 use weave_types::usable;
 
@@ -374,7 +375,7 @@ impl<B: PluginBackend> Plugin<B> {
 
 /// Parses a MAC address with colons or hyphens.
 fn parse_mac(text: &str) -> Option<Mac> {
-    weave_linux::parse_mac(&text.replace('-', ":"))
+    weave_netlink::parse_mac(&text.replace('-', ":"))
 }
 
 #[cfg(test)]

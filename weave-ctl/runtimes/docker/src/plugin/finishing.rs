@@ -6,11 +6,13 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::Value;
+use weave_container_net::gwbridge;
+use weave_container_net::hosts_file::{self, HostsFileLines};
+use weave_container_net::plugin_pair::{self, PluginInterface};
 use weave_endpoints::on_host;
-use weave_linux::hosts_file::{self, HostsFileLines};
-use weave_linux::plugin_pair::{self, PluginInterface};
-use weave_linux::problems::ContainerFeature;
-use weave_linux::{NetError, Netlink, Netns, gwbridge, parse_mac, routes};
+use weave_host_net::device_names::GWBRIDGE;
+use weave_netlink::{NetError, Netlink, Netns, parse_mac, routes};
+use weave_process::problems::ContainerFeature;
 use weave_types::address::network;
 
 use crate::lifecycle::DockerHost;
@@ -70,7 +72,7 @@ pub(crate) async fn confine(host: &DockerHost, id: &str, ns: &Netns) -> Result<(
         return Ok(());
     };
 
-    let path = format!("/networks/{}", gwbridge::NAME);
+    let path = format!("/networks/{}", GWBRIDGE);
     let described: Value =
         client::get(&host.docker, &path)
             .await

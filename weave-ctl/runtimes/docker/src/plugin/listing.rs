@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::Value;
 use weave_api_types::Notice;
+use weave_host_net::device_names::GWBRIDGE;
 use weave_types::address::Cidr;
 use weave_types::network::Networks;
 
@@ -13,7 +14,7 @@ use crate::client::{self, DockerError};
 use crate::placement::{PROJECT_LABEL, SavedPlacement};
 
 /// Docker network through which containers of plugins reach the outside.
-pub(super) const GATEWAY_BRIDGE: &str = weave_linux::gwbridge::NAME;
+pub(super) const GATEWAY_BRIDGE: &str = GWBRIDGE;
 /// Docker's driver for the networks that stand for named ones.
 pub(super) const BRIDGE: &str = "bridge";
 /// Blocks from which Docker takes subnets by default, each with the prefix length of those.

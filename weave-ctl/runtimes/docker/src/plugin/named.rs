@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use weave_api_types::Notice;
-use weave_linux::problems;
+use weave_process::problems;
 use weave_types::address::Cidr;
 use weave_types::network::{
     self, GatewayChoice, Network, NetworkEntry, NetworkHolder, NetworkSpec, Networks,

@@ -171,7 +171,7 @@ impl DockerNetworkStore {
     #[must_use]
     pub fn load(file: PathBuf) -> Self {
         Self {
-            networks: watch::Sender::new(weave_types::file::read_json(&file).unwrap_or_default()),
+            networks: watch::Sender::new(weave_os::file::read_json(&file).unwrap_or_default()),
             small_pools: watch::Sender::default(),
             removals: AtomicUsize::new(0),
             file: Some(file),
@@ -290,7 +290,7 @@ impl DockerNetworkStore {
 
             if *networks != before
                 && let Some(file) = &self.file
-                && let Err(error) = weave_types::file::replace(file, json!(networks).to_string())
+                && let Err(error) = weave_os::file::replace(file, json!(networks).to_string())
             {
                 tracing::warn!(%error, path = %file.display(), "cannot save Docker's networks");
             }

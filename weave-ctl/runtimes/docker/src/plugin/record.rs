@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use weave_types::file;
+use weave_os::file;
 
 /// File name in the run directory.
 const FILE_NAME: &str = "weave-plugin.json";

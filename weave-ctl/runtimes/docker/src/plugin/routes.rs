@@ -1,7 +1,7 @@
 //! Routes that decide what Docker accepts: it skips a pool that overlaps a route of the host, and
 //! fails to connect a container that has one of the new routes already.
 
-use weave_linux::Netns;
+use weave_netlink::Netns;
 use weave_types::address::Cidr;
 
 /// 224.0.0.0/4.
@@ -12,7 +12,7 @@ const MULTICAST: Cidr = Cidr {
 
 /// Returns the IPv4 subnets that the calling thread reaches without a gateway.
 pub(super) fn on_link() -> Vec<Cidr> {
-    let mut all = weave_types::routes::read().unwrap_or_default();
+    let mut all = weave_os::route_table::read().unwrap_or_default();
     all.retain(|route| route.is_on_link);
     all.iter().map(|route| route.destination).collect()
 }

@@ -1,9 +1,10 @@
 //! Backend of the standby process, which answers Docker while the daemon does not (control.md 4.9):
 //! removals succeed, creations are refused with a reason.
 
+use weave_container_net::plugin_pair;
 use weave_endpoints::Error;
-use weave_linux::firewall::policy_table;
-use weave_linux::{Netlink, plugin_pair};
+use weave_firewall::policy_table;
+use weave_netlink::Netlink;
 use weave_policy::published;
 use weave_types::address::{Address, Cidr};
 

@@ -11,11 +11,11 @@ use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 use weave_api_types::Notice;
+use weave_container_net::docker_veth;
+use weave_container_net::plugin_pair;
 use weave_endpoints::{Endpoints, Error, Record, Runtime};
-use weave_linux::named_bridge::veth;
-use weave_linux::plugin_pair;
-use weave_linux::problems;
 use weave_node::RequestError;
+use weave_process::problems;
 use weave_types::address::{Address, Cidr};
 
 use super::PluginRefusal;
@@ -162,7 +162,7 @@ impl Plugin<Endpoints> {
                 .get(&member.network_id)
                 .is_some_and(|known| known.is_bridge());
             let id = if is_bridged {
-                veth::endpoint_id(member.address.addr.into())
+                docker_veth::endpoint_id(member.address.addr.into())
             } else {
                 id
             };

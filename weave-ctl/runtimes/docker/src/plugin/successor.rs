@@ -3,7 +3,7 @@
 //!
 //! The request does not name the container. If several start at once, it stays unknown, and their
 //! first update gives them their predecessors' addresses as well (see
-//! [`weave_linux::former_addresses`]).
+//! [`weave_container_net::former_addresses`]).
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use hyper::ext::ReasonPhrase;
 use hyper::{Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWriteExt as _, ReadBuf};
-use weave_types::stream::Stream;
+use weave_os::stream::Stream;
 
 use super::ProxyFailure;
 use super::shared::SharedStream;

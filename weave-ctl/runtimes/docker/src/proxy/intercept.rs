@@ -7,7 +7,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Request, Response, StatusCode};
 use weave_api_types::Notice;
-use weave_linux::problems;
+use weave_process::problems;
 
 use super::body::{AnyBody, full_body, set_length};
 use super::create::{self, ImageDefaults};

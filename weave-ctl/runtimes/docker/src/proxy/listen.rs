@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 
 use socket2::Socket;
 use tokio::net::{TcpListener, UnixListener};
+use weave_os::stream::Stream;
+use weave_os::unix_socket::{self, SocketAccess};
 use weave_sockets::{SocketClaim, SocketKey};
-use weave_types::stream::Stream;
-use weave_types::unix_socket::{self, SocketAccess};
 
 use super::listen_address::ListenAddress;
 use crate::engine::EngineAddress;

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
-use weave_types::stream::Stream;
+use weave_os::stream::Stream;
 
 use super::Proxy;
 use super::forward::ProxyClient;

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use hyper::body::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
-use weave_types::stream::Stream;
+use weave_os::stream::Stream;
 
 /// Number of bytes to read ahead while waiting for the end of the stream.
 const READ_AHEAD: usize = 4096;

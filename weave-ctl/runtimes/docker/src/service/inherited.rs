@@ -6,7 +6,7 @@ use crate::proxy::InheritedSocket;
 
 /// Duplicates all inherited sockets.
 pub(super) fn passed() -> io::Result<Vec<InheritedSocket>> {
-    let passed = weave_linux::descriptors::passed_sockets()?.into_iter();
+    let passed = weave_os::descriptors::passed_sockets()?.into_iter();
     Ok(passed
         .map(|(number, name, fd)| InheritedSocket { name, number, fd })
         .collect())

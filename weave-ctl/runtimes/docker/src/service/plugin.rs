@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_endpoints::Endpoints;
 use weave_http::{Listener, serve};
+use weave_os::unix_socket::{self, SocketAccess};
 use weave_sockets::{SocketClaim, SocketKey};
-use weave_types::unix_socket::{self, SocketAccess};
 
 use super::{DOCKER_TIMEOUT, DockerSettings, check_docker, inherited, stopped, until};
 use crate::lifecycle::LifecycleHandle;
@@ -224,7 +224,7 @@ async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
     let mut restarter = ContainerRestarter::default();
 
     loop {
-        weave_linux::ticks::wait(BACKLOG_INTERVAL).await;
+        weave_process::ticks::wait(BACKLOG_INTERVAL).await;
         plugin.catch_up().await;
         if has_refused && !plugin.docker.is_empty() {
             has_refused = !restarter.run(&plugin.docker).await.unwrap_or(false);

@@ -10,8 +10,10 @@ use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
+use weave_container_net::ps;
 use weave_endpoints::Endpoints;
-use weave_linux::{Netns, bridge, mac_text, ps};
+use weave_host_net::bridge;
+use weave_netlink::{Netns, mac_text};
 
 use super::{DOCKER_TIMEOUT, DockerSettings, check_docker, is_awaited};
 use crate::engine::EngineAddress;

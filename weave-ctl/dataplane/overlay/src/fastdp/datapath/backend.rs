@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use weave_common::{Config, Counters, MAX_PORTS, NeighbourTraffic, NextHop};
-use weave_linux::Mac;
+use weave_netlink::Mac;
 
 use super::{Datapath, DatapathError, is_local};
 use crate::backend::{Backend, LearntMac};

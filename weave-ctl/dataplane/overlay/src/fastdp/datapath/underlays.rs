@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weave_common::Config;
-use weave_linux::xfrm;
+use weave_host_net::xfrm;
 
 use super::{AttachedUnderlay, Datapath, DatapathError};
 use crate::fastdp::attach::{self, Hook};

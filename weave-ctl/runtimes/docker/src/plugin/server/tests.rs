@@ -10,7 +10,7 @@ use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use weave_linux::problems;
+use weave_process::problems;
 use weave_types::address::{Address, Cidr};
 use weave_types::network::{Network, NetworkSpec};
 

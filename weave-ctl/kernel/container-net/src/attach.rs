@@ -1,0 +1,430 @@
+//! Attaches a container to the bridge with a pair of interfaces (control.md 4.5).
+//!
+//! [`attach`] takes an [`AttachRequest`], creates the pair if it is missing, and adds the addresses
+//! and routes that it lacks. The port's identity is stored, and the caller admits the port, before
+//! any new address can be used.
+
+use std::os::fd::AsFd;
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use netlink_packet_route::link::LinkAttribute;
+use rtnetlink::LinkUnspec;
+use serde::{Deserialize, Serialize};
+use weave_firewall::multicast;
+use weave_host_net::bandwidth::{self, BandwidthLimits};
+use weave_host_net::bridge::{self, HOST_END};
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::weave_link::UNFINISHED_GROUP;
+use weave_host_net::weave_link::WeaveLink;
+use weave_host_net::{ipv6, pair};
+use weave_netlink::link::{Link, check_name};
+use weave_netlink::routes::{self, Route};
+use weave_netlink::{Mac, NetError, Netlink, Netns, arp, driver, underlay};
+use weave_types::address::IpNetwork;
+use weave_types::sources::Sources;
+
+/// Prefix of the temporary name that Weave Net gave the container end. Error messages still contain
+/// that name.
+const GUEST_END: &str = "vethwepg";
+/// Maximum time to wait until a new interface carries traffic.
+const PORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Default name of the interface in containers.
+const INTERFACE: &str = "ethwe";
+
+/// Settings of a container's interface that are fixed when it is created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Interface {
+    /// Name in the container.
+    pub name: String,
+    /// Ethernet address of the container end; `None` for a random one.
+    pub mac: Option<Mac>,
+    /// Ethernet address that others see in its place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub substitute_mac: Option<Mac>,
+    /// MTU of the container end, in bytes; 0 for the MTU of the bridge.
+    pub mtu: u32,
+    /// Whether the bridge may send frames of the container back to it.
+    pub hairpin: bool,
+    /// Whether to accept multicast only from the subnets of the addresses. Installing the filter is
+    /// the slowest step of attaching.
+    pub multicast_filter: bool,
+    /// Routes through the interface.
+    pub routes: Vec<Route>,
+}
+
+impl Default for Interface {
+    fn default() -> Self {
+        Self {
+            name: INTERFACE.to_owned(),
+            mac: None,
+            substitute_mac: None,
+            mtu: 0,
+            hairpin: true,
+            multicast_filter: true,
+            routes: Vec::new(),
+        }
+    }
+}
+
+/// Parameters of [`attach`].
+#[derive(Clone, Debug)]
+pub struct AttachRequest<'a> {
+    /// Network namespace of the container.
+    pub ns: &'a Netns,
+    /// Name of the host end.
+    pub port: &'a str,
+    /// Container end.
+    pub interface: Interface,
+    /// Addresses to add. The IPv6 addresses derived from them ([`ipv6`]) are added too. Addresses
+    /// that the interface already has are kept.
+    pub addrs: Vec<IpNetwork>,
+    /// Name of the weave bridge.
+    pub bridge: &'a str,
+    /// Whether to route 224.0.0.0/4 through the interface.
+    pub multicast_route: bool,
+    /// Bandwidth limits.
+    pub limits: BandwidthLimits,
+    /// Source addresses that the container may use besides its own.
+    pub sources: Sources,
+}
+
+/// Attaches a container to the bridge. Idempotent. `admit` gets the container's port before the
+/// container can use its new addresses, and may refuse it.
+///
+/// # Errors
+/// If the bridge is missing or the kernel refuses a change. A pair created by this call is removed
+/// again.
+pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
+    nl: &Netlink,
+    request: &AttachRequest<'_>,
+    admit: impl FnOnce(Link) -> F,
+) -> Result<(), E> {
+    check_name(&request.interface.name)?;
+    let bridge = bridge::find(nl, request.bridge).await?;
+    let guest = Netlink::open(request.ns).await?;
+
+    let found = ContainerPair::find(nl, &guest, request.port).await?;
+    let created = found.is_none();
+    if created {
+        create_pair(nl, request, &bridge).await?;
+    }
+
+    let configured = async {
+        let pair = match found {
+            Some(pair) => pair,
+            None => ContainerPair {
+                host: nl.link(request.port).await?,
+                guest: guest.link(&request.interface.name).await?,
+            },
+        };
+        configure(nl, &guest, request, &bridge, &pair, created, admit).await
+    };
+    let result = configured.await;
+
+    if result.is_err()
+        && created
+        && let Ok(link) = nl.link(request.port).await
+    {
+        // The first error is reported; an error of the cleanup is ignored.
+        let _ = nl.delete(&link).await;
+    }
+
+    result
+}
+
+/// Works like [`attach`] on a pair that a container runtime owns, and so creates none.
+///
+/// # Errors
+/// [`NetError::NotAttached`] if the container doesn't have its end, or loses it meanwhile.
+/// Otherwise as [`attach`].
+pub async fn reconfigure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
+    nl: &Netlink,
+    request: &AttachRequest<'_>,
+    admit: impl FnOnce(Link) -> F,
+) -> Result<(), E> {
+    let bridge = bridge::find(nl, request.bridge).await?;
+    let guest = Netlink::open(request.ns).await?;
+    let found = ContainerPair::find(nl, &guest, request.port).await?;
+    let pair = found.ok_or(NetError::NotAttached)?;
+
+    let result = configure(nl, &guest, request, &bridge, &pair, false, admit).await;
+    if result.is_err()
+        && ContainerPair::find(nl, &guest, request.port)
+            .await?
+            .is_none()
+    {
+        return Err(NetError::NotAttached.into());
+    }
+    result
+}
+
+/// Both ends of the pair of a container.
+struct ContainerPair {
+    host: Link,
+    guest: Link,
+}
+
+impl ContainerPair {
+    /// Finds the existing pair of a container through the host end, because a container may rename
+    /// its own end or give that name to another interface.
+    async fn find(nl: &Netlink, guest: &Netlink, port: &str) -> Result<Option<Self>, NetError> {
+        let Some(host) = nl.find_link(port).await? else {
+            return Ok(None);
+        };
+
+        let nsid = nl.nsid_of(guest.ns()).await?;
+        if nsid.is_none() || host.peer_nsid != nsid {
+            return Ok(None);
+        }
+
+        let Some(index) = host.peer else {
+            return Ok(None);
+        };
+        let found = guest.link_by_index(index).await?;
+        Ok(found.map(|guest| Self { host, guest }))
+    }
+}
+
+/// Creates the pair, with the container end in its namespace under its final name. The host end
+/// counts as unfinished until it is configured, so that nothing else brings it up, and the daemon
+/// after a crash deletes it.
+async fn create_pair(
+    nl: &Netlink,
+    request: &AttachRequest<'_>,
+    bridge: &Link,
+) -> Result<(), NetError> {
+    let port = request.port;
+    let Interface { name, mac, mtu, .. } = &request.interface;
+    let guest = LinkUnspec::new_with_name(name)
+        .mtu(if *mtu == 0 { bridge.mtu } else { *mtu })
+        .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
+    let guest_end = port.replace(HOST_END, GUEST_END);
+
+    pair::create(
+        nl,
+        bridge,
+        (port, &guest_end),
+        guest,
+        *mac,
+        UNFINISHED_GROUP,
+    )
+    .await
+}
+
+/// Configures both ends of the pair and adds the missing addresses and routes. `created`: whether
+/// the pair is new.
+async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
+    nl: &Netlink,
+    guest: &Netlink,
+    request: &AttachRequest<'_>,
+    bridge: &Link,
+    ContainerPair { host, guest: link }: &ContainerPair,
+    created: bool,
+    admit: impl FnOnce(Link) -> F,
+) -> Result<(), E> {
+    let range = if ipv6::is_mtu_sufficient(request.interface.mtu) {
+        ipv6::range_of(bridge)
+    } else {
+        None
+    };
+    let addrs = &ipv6::complete(range, &request.addrs);
+
+    if created {
+        apply_kernel_settings(nl, host, guest, link).await?;
+        if addrs.iter().any(IpNetwork::is_ipv6) {
+            guest
+                .ns()
+                .sysctl(vec![ipv6::enable_setting(&link.name)])
+                .await?;
+        }
+
+        bridge::set_hairpin(nl, host, request.interface.hairpin).await?;
+    }
+    bandwidth::set(nl, host, request.limits).await?;
+
+    let known = host.identity();
+    let mut current = if created {
+        Vec::new()
+    } else {
+        guest.all_addresses_in(None, link.index).await?
+    };
+    let mut added = Vec::new();
+    for address in addrs {
+        if !current.iter().any(|known| known.ip() == address.ip()) {
+            current.push(*address);
+            added.push(*address);
+        }
+    }
+
+    let identity = match &known {
+        // Addresses that are neither stored nor requested were added by the container itself, and
+        // are not permitted.
+        Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
+        None => PortIdentity::new(
+            link.mac.unwrap_or_default(),
+            current.iter().map(IpNetwork::ip),
+        )
+        .seen_as(request.interface.substitute_mac),
+    };
+    let identity = identity.allowing(request.sources.clone());
+    current.retain(|address| identity.has(address.ip()));
+
+    // An interface without a stored identity, as Weave Net leaves it, gets one only with a new
+    // address or source.
+    let is_unrestricted =
+        known.is_none() && !created && added.is_empty() && request.sources == Sources::None;
+    if !is_unrestricted && known.as_ref() != Some(&identity) {
+        identity.write(nl, host.index).await?;
+    }
+
+    let mut port = host.clone();
+    if is_unrestricted {
+        port.alias = None;
+    } else {
+        identity.apply_to(&mut port);
+    }
+    admit(port).await?;
+
+    if request.interface.multicast_filter && (created || !added.is_empty()) {
+        multicast::accept_only_from(guest.ns(), &link.name, &current).await;
+    }
+
+    if created {
+        nl.set_up(host).await?;
+        for address in &added {
+            guest.add_address(link, *address).await?;
+        }
+    } else {
+        ipv6::add(guest, link, &added).await?;
+    }
+    guest.set_up(link).await?;
+
+    if !added.is_empty() {
+        if created {
+            // The bridge drops the announcement as long as the new port is not in the state
+            // "forwarding".
+            wait_until(|| async {
+                Ok(nl
+                    .link(&host.name)
+                    .await?
+                    .port
+                    .is_none_or(|port| port.forwarding))
+            })
+            .await?;
+        }
+        let addresses = added.iter().map(IpNetwork::ip).collect();
+        arp::announce(guest.ns(), link, addresses).await?;
+    }
+
+    if created {
+        add_routes(guest, link, &request.interface.routes, &added).await?;
+
+        // The kernel activates IPv6 addresses in the background, and drops packets to them until
+        // then.
+        for address in added.iter().filter(|address| address.is_ipv6()) {
+            wait_until(|| async { Ok(underlay::is_local(guest, address.ip()).await) }).await?;
+        }
+    }
+    if request.multicast_route {
+        // Added last, because programs that wait for the network wait for this route.
+        routes::add(guest, link, Route::MULTICAST).await?;
+    }
+
+    if created {
+        let action = format!("finish {}", host.name);
+        nl.set(&action, host.index, LinkAttribute::Group(0)).await?;
+    }
+
+    Ok(())
+}
+
+/// Adds routes to a new interface with these addresses.
+async fn add_routes(
+    guest: &Netlink,
+    link: &Link,
+    wanted: &[Route],
+    addresses: &[IpNetwork],
+) -> Result<(), NetError> {
+    // A route cannot be added to an interface without an address of its family.
+    let mut usable = wanted.to_vec();
+    usable.retain(|route| {
+        addresses
+            .iter()
+            .any(|own| own.is_ipv4() == route.destination.0.is_ipv4())
+    });
+
+    for route in &usable {
+        routes::add(guest, link, *route).await?;
+    }
+    routes::add_by_source(guest, link, addresses, &usable).await
+}
+
+/// Gives both ends of a pair the settings that do not depend on the container's addresses.
+async fn apply_kernel_settings(
+    nl: &Netlink,
+    host: &Link,
+    guest: &Netlink,
+    link: &Link,
+) -> Result<(), NetError> {
+    // The host end needs no IPv6. Its address and routes would make each further interface slower
+    // to add.
+    let directory = format!("net/ipv6/conf/{}", host.name);
+    let of_host = vec![
+        (format!("{directory}/accept_ra"), "0"),
+        (format!("{directory}/disable_ipv6"), "1"),
+    ];
+    nl.ns().sysctl(of_host).await?;
+
+    let of_guest = [bridge::sysctls(&link.name), ipv6::settings(&link.name)].concat();
+    guest.ns().sysctl(of_guest).await?;
+
+    pair::limit_packet_size(guest, link).await
+}
+
+/// Gives a pair that Weave Net has made the settings of a new one. `ns` is the network namespace of
+/// its container.
+///
+/// # Errors
+/// [`NetError::NotAttached`] if the container doesn't have its end. Also fails if the kernel
+/// refuses a setting.
+pub async fn update_inherited_pair(nl: &Netlink, port: &Link, ns: &Netns) -> Result<(), NetError> {
+    let guest = Netlink::open(ns).await?;
+    let found = ContainerPair::find(nl, &guest, &port.name).await?;
+    let pair = found.ok_or(NetError::NotAttached)?;
+
+    apply_kernel_settings(nl, &pair.host, &guest, &pair.guest).await?;
+
+    // Weave Net turns the offload off unless it has Open vSwitch, which makes the container several
+    // times slower.
+    let name = pair.guest.name;
+    let enabled = ns
+        .run(move || driver::set_checksum_offload(&name, true))
+        .await?;
+    enabled.map_err(|error| {
+        NetError::kernel(
+            format!("turn on checksum offload behind {}", port.name),
+            error,
+        )
+    })
+}
+
+/// Waits until the kernel has completed a change of a new interface, or for [`PORT_TIMEOUT`].
+async fn wait_until<F: Future<Output = Result<bool, NetError>>>(
+    is_done: impl Fn() -> F,
+) -> Result<(), NetError> {
+    let waiting = async {
+        while !is_done().await? {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        Ok(())
+    };
+    // A timeout is not an error: the administrator may have blocked the port on purpose.
+    tokio::time::timeout(PORT_TIMEOUT, waiting)
+        .await
+        .unwrap_or(Ok(()))
+}
+
+#[cfg(test)]
+mod tests;

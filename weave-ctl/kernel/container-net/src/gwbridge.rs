@@ -1,0 +1,334 @@
+//! Confines a container on `docker_gwbridge`, which the containers of all networks share: it talks
+//! only to the host, and cannot pose as a neighbour.
+//!
+//! Two filters at the host's end of its interface do that, so they need no daemon and vanish with
+//! the container. The port flag `isolated` would not separate it from containers that are not on
+//! weave, and with `br_netfilter` would cut it off from its own published ports.
+//!
+//! A third filter, which the daemon keeps up to date, limits its sources to those that it may use
+//! on weave ([`limit_sources`]).
+//!
+//! A port whose filters the kernel refuses is set down, which the container cannot undo.
+
+use std::net::Ipv6Addr;
+
+use libc::{BPF_RET, SKF_AD_OFF, SKF_AD_VLAN_TAG_PRESENT};
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use weave_host_net::device_names::GWBRIDGE;
+use weave_netlink::classic_bpf::{
+    self, IPV6_SOURCE, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_bytes, if_equal, if_source,
+    statement,
+};
+use weave_netlink::link::Link;
+use weave_netlink::{Mac, NetError, Netlink, Netns, TcDirection};
+use weave_types::address::IpNetwork;
+
+const PRIORITY: u16 = 0x7760;
+const SOURCES_PRIORITY: u16 = 0x775f;
+/// Maximum number of networks in the filter for sources. A program has room for 4,096 instructions.
+const MAX_SOURCES: usize = 200;
+const ACTION: &str = "filter a port of docker_gwbridge (needs the kernel module cls_bpf)";
+
+/// Offsets in an Ethernet frame, in bytes.
+const DESTINATION: i32 = 0;
+const SOURCE: i32 = 6;
+const ETHER_TYPE: i32 = 12;
+const ARP_SENDER: i32 = 22;
+const NEXT_HEADER: i32 = 20;
+const HOP_LIMIT: i32 = 21;
+const ICMPV6_TYPE: i32 = 54;
+const ND_TARGET: i32 = 62;
+
+const GROUP_BIT: i32 = 0x0100_0000;
+/// First byte of link-local addresses.
+const LINK_LOCAL_PREFIX: u8 = 0xfe;
+const SOLICITATION: u8 = 135;
+const ADVERTISEMENT: u8 = 136;
+
+/// Treatment of the filters that a port already has.
+#[derive(Clone, Copy)]
+enum ExistingFilters {
+    Keep,
+    Replace,
+}
+
+/// A container's port of the bridge.
+#[derive(Debug)]
+pub struct GwbridgePort {
+    host: Netlink,
+    link: Link,
+    bridge_mac: Mac,
+}
+
+impl GwbridgePort {
+    /// Returns the port that leads into `container`, if there is one.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn find(host: &Netlink, container: &Netns) -> Result<Option<Self>, NetError> {
+        let Some(bridge) = host.find_link(GWBRIDGE).await? else {
+            return Ok(None);
+        };
+        let links = host.links_into(container).await?;
+        let Some(link) = links
+            .into_iter()
+            .find(|link| link.master == Some(bridge.index))
+        else {
+            return Ok(None);
+        };
+
+        let bridge_mac = bridge.mac.unwrap_or_default();
+        // A bridge that was made by hand borrows the address of a port, which would change under
+        // the filters.
+        let lenders = host
+            .links_where(|link| link.master == Some(bridge.index) && link.mac == bridge.mac)
+            .await?;
+        if !lenders.is_empty() {
+            host.set_mac(&bridge, bridge_mac).await?;
+        }
+
+        Ok(Some(Self {
+            host: host.clone(),
+            link,
+            bridge_mac,
+        }))
+    }
+
+    /// Confines the container to the addresses that Docker has given it, in place of any earlier
+    /// ones.
+    ///
+    /// # Errors
+    /// If the port is gone, or the kernel lacks `cls_bpf`. The port is then down until a later call
+    /// succeeds.
+    pub async fn confine(&self, mac: Mac, addresses: &[IpNetwork]) -> Result<(), NetError> {
+        self.filter_or_close(mac, addresses, ExistingFilters::Replace)
+            .await?;
+        self.host.set_up(&self.link).await
+    }
+
+    /// Confines a starting container to the addresses of its interface. Never replaces a filter,
+    /// because a container that runs can change those.
+    ///
+    /// # Errors
+    /// If the container is gone, or the kernel lacks `cls_bpf`.
+    pub async fn confine_starting(&self, guest: &Netlink) -> Result<(), NetError> {
+        let exit = self.exit(guest).await?;
+        let mac = exit.mac.ok_or(NetError::NotAttached)?;
+        let mut addresses = guest.all_addresses_in(None, exit.index).await?;
+
+        // Docker gives one address of each family.
+        addresses.dedup_by_key(|address| address.is_ipv4());
+        self.filter_or_close(mac, &addresses, ExistingFilters::Keep)
+            .await
+    }
+
+    /// Returns the host's end.
+    #[must_use]
+    pub fn link(&self) -> &Link {
+        &self.link
+    }
+
+    /// Returns the container's end.
+    ///
+    /// # Errors
+    /// If it is gone.
+    async fn exit(&self, guest: &Netlink) -> Result<Link, NetError> {
+        let exit = guest
+            .link_by_index(self.link.peer.unwrap_or_default())
+            .await?;
+        exit.ok_or(NetError::NotAttached)
+    }
+
+    async fn filter_or_close(
+        &self,
+        mac: Mac,
+        addresses: &[IpNetwork],
+        existing: ExistingFilters,
+    ) -> Result<(), NetError> {
+        let installed = self.install(mac, addresses, existing).await;
+        if installed.is_err() {
+            self.host.set_down(&self.link).await?;
+        }
+        installed
+    }
+
+    async fn install(
+        &self,
+        mac: Mac,
+        addresses: &[IpNetwork],
+        existing: ExistingFilters,
+    ) -> Result<(), NetError> {
+        self.host.add_clsact(ACTION, &self.link).await?;
+        for filter in self.filters(mac, addresses) {
+            match existing {
+                ExistingFilters::Keep => self.host.create(ACTION, filter).await?,
+                ExistingFilters::Replace => self.host.replace(ACTION, filter).await?,
+            }
+        }
+        Ok(())
+    }
+
+    fn filters(&self, mac: Mac, addresses: &[IpNetwork]) -> [Message; 2] {
+        let sent = from_container(self.bridge_mac, mac, addresses);
+        let received = to_container(self.bridge_mac, mac);
+        [
+            classic_bpf::filter(&self.link, TcDirection::Ingress, PRIORITY, &sent),
+            classic_bpf::filter(&self.link, TcDirection::Egress, PRIORITY, &received),
+        ]
+    }
+}
+
+/// Drops the IP packets that a container sends through its port, unless their source is in one of
+/// the `allowed` networks. `None` allows all sources. Of more than 200 networks, the last are
+/// ignored.
+///
+/// # Errors
+/// If the port is gone, or the kernel lacks `cls_bpf`.
+pub async fn limit_sources(
+    host: &Netlink,
+    port: &Link,
+    allowed: Option<&[IpNetwork]>,
+) -> Result<(), NetError> {
+    let program = allowed.map_or_else(pass, from_sources);
+    let filter = classic_bpf::filter(port, TcDirection::Ingress, SOURCES_PRIORITY, &program);
+
+    host.add_clsact(ACTION, port).await?;
+    host.replace(ACTION, filter).await
+}
+
+/// Returns a program that passes other protocols. The port's first filter drops all of them but
+/// ARP.
+fn from_sources(allowed: &[IpNetwork]) -> Program {
+    let mut ipv4 = Program::new();
+    let mut ipv6 = Program::new();
+
+    for network in allowed.iter().take(MAX_SOURCES) {
+        let program = if network.is_ipv4() {
+            &mut ipv4
+        } else {
+            &mut ipv6
+        };
+        program.extend(if_source(*network, pass()));
+    }
+
+    [
+        if_type(libc::ETH_P_IP, [ipv4, discard()].concat()),
+        if_type(libc::ETH_P_IPV6, [ipv6, discard()].concat()),
+        pass(),
+    ]
+    .concat()
+}
+
+fn pass() -> Program {
+    vec![statement(BPF_RET, TC_ACT_UNSPEC)]
+}
+
+fn discard() -> Program {
+    vec![statement(BPF_RET, TC_ACT_SHOT)]
+}
+
+fn if_type(ether_type: i32, body: Program) -> Program {
+    if_bytes(ETHER_TYPE, &(ether_type as u16).to_be_bytes(), body)
+}
+
+fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
+    let mut allowed = Program::new();
+    for address in addresses {
+        // Sources outside the subnet are left to `limit_sources`.
+        let by_source = [
+            if_source(address.ip().into(), pass()),
+            if_source(*address, discard()),
+            pass(),
+        ];
+        let to_host = if_bytes(DESTINATION, &bridge, by_source.concat());
+
+        match address {
+            IpNetwork::V4(own) => {
+                let sender = [&mac[..], &own.ip().octets()[..]].concat();
+                allowed.extend(if_type(libc::ETH_P_IP, to_host));
+                allowed.extend(if_type(
+                    libc::ETH_P_ARP,
+                    if_bytes(ARP_SENDER, &sender, pass()),
+                ));
+            }
+            IpNetwork::V6(own) => {
+                let program = [ipv6_on_link(bridge, own.ip()), to_host].concat();
+                allowed.extend(if_type(libc::ETH_P_IPV6, program));
+            }
+        }
+    }
+
+    let own = if_bytes(SOURCE, &mac, allowed);
+    let untagged = if_equal(SKF_AD_OFF + SKF_AD_VLAN_TAG_PRESENT, !0, 0, own);
+    [untagged, discard()].concat()
+}
+
+/// Returns a program that decides on link-local sources, and on all that could be neighbour
+/// discovery. That needs the highest hop limit, whatever extension headers it hides behind.
+fn ipv6_on_link(bridge: Mac, own: Ipv6Addr) -> Program {
+    let honest = [
+        if_bytes(ICMPV6_TYPE, &[SOLICITATION], pass()),
+        if_bytes(
+            ICMPV6_TYPE,
+            &[ADVERTISEMENT],
+            if_bytes(ND_TARGET, &own.octets(), pass()),
+        ),
+    ];
+    let honest = if_bytes(NEXT_HEADER, &[libc::IPPROTO_ICMPV6 as u8], honest.concat());
+    let honest = if_bytes(IPV6_SOURCE, &own.octets(), honest);
+
+    let discovery = [
+        if_bytes(DESTINATION, &bridge, honest.clone()),
+        if_equal(DESTINATION, GROUP_BIT, GROUP_BIT, honest),
+        discard(),
+    ];
+
+    [
+        if_bytes(IPV6_SOURCE, &[LINK_LOCAL_PREFIX], discard()),
+        if_bytes(HOP_LIMIT, &[u8::MAX], discovery.concat()),
+    ]
+    .concat()
+}
+
+fn to_container(bridge: Mac, mac: Mac) -> Program {
+    let unicast = if_bytes(DESTINATION, &mac, pass());
+    let group = if_equal(DESTINATION, GROUP_BIT, GROUP_BIT, pass());
+    [
+        if_bytes(SOURCE, &bridge, [unicast.clone(), group].concat()),
+        // `br_netfilter` keeps the source of what a container sends to its own published port.
+        if_bytes(SOURCE, &mac, unicast),
+        discard(),
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use weave_net_testkit::{ip, new_host, tc};
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn a_port_is_down_while_the_kernel_refuses_its_filters() {
+        const MAC: Mac = [2, 0, 0, 0, 0, 7];
+        let host = new_host().await;
+        ip(host.ns(), "link add port up type veth peer name guest").await;
+        tc(host.ns(), "qdisc add dev port clsact").await;
+        // All filters of one priority must be of the same kind.
+        let obstacle = format!("filter add dev port ingress prio {PRIORITY} u32 match u32 0 0");
+        tc(host.ns(), &obstacle).await;
+        let port = GwbridgePort {
+            host: host.clone(),
+            link: host.link("port").await.unwrap(),
+            bridge_mac: [2, 0, 0, 0, 0, 1],
+        };
+        let addresses: [IpNetwork; 1] = ["172.18.0.2/16".parse().unwrap()];
+        assert!(port.confine(MAC, &addresses).await.is_err());
+        assert!(!host.link("port").await.unwrap().up);
+
+        tc(host.ns(), "qdisc del dev port clsact").await;
+        port.confine(MAC, &addresses).await.unwrap();
+        assert!(host.link("port").await.unwrap().up);
+    }
+}

@@ -1,0 +1,274 @@
+//! `/etc/hosts` of a container, with its addresses on the weave network (control.md 4.6).
+
+use std::fmt::Write as _;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::net::IpAddr;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use weave_process::problems::ContainerFeature;
+
+use crate::container_file;
+
+/// Function of having the weave addresses in the file.
+pub const FEATURE: ContainerFeature = ContainerFeature {
+    effect: "the host name may not resolve to the weave address",
+    advice: "let weave write to Docker's data directory, and restart the container",
+};
+
+/// Fixed end of the file.
+const LOCALHOST: &str = "
+# default localhost entries
+127.0.0.1       localhost
+::1             ip6-localhost ip6-loopback
+fe00::0         ip6-localnet
+ff00::0         ip6-mcastprefix
+ff02::1         ip6-allnodes
+ff02::2         ip6-allrouters
+# created by Weave - END
+";
+
+/// Additional entry of the hosts file, given by `--add-host NAME:ADDR`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StaticHost {
+    /// Host name.
+    pub name: String,
+    /// IP address.
+    pub address: IpAddr,
+}
+
+impl std::str::FromStr for StaticHost {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        // Only the first colon is a separator: IPv6 addresses contain colons.
+        let (name, address) = text
+            .split_once(':')
+            .ok_or_else(|| "expected NAME:ADDRESS".to_owned())?;
+        if name.is_empty() || !name.chars().all(|c| c.is_ascii_graphic() && c != '#') {
+            return Err(format!("\"{name}\" is not a valid host name"));
+        }
+
+        let address = address
+            .parse()
+            .map_err(|_| format!("\"{address}\" is not an IP address"))?;
+        Ok(Self {
+            name: name.to_owned(),
+            address,
+        })
+    }
+}
+
+/// Returns the contents of the hosts file. `fqdn`: fully qualified name without a trailing dot;
+/// `hostname`: its first label.
+#[must_use]
+pub fn text(
+    addresses: &[IpAddr],
+    fqdn: Option<&str>,
+    hostname: &str,
+    hosts: &[StaticHost],
+) -> String {
+    let mut text = "# created by Weave - BEGIN\n# container hostname\n".to_owned();
+    let names = match fqdn {
+        Some(fqdn) if fqdn != hostname => format!("{fqdn} {hostname}"),
+        _ => hostname.to_owned(),
+    };
+    for address in addresses {
+        let _ = writeln!(text, "{:<15} {names}", address.to_string());
+    }
+
+    text.push_str("\n# static names added with --add-host\n");
+    for host in hosts {
+        let _ = writeln!(text, "{:<15}  {}", host.address.to_string(), host.name);
+    }
+
+    text.push_str(LOCALHOST);
+    text
+}
+
+/// Reads the hosts file of a container, which can write it.
+///
+/// # Errors
+/// If it is not a regular file, or cannot be read at once.
+pub fn read(path: &Path) -> io::Result<String> {
+    container_file::read(path)
+}
+
+/// Changes the lines of a hosts file in place, so that Docker can go on updating it.
+///
+/// # Errors
+/// If the file is not a regular file, or cannot be read or written.
+pub fn edit(path: &Path, change: impl FnOnce(&mut HostsFileLines)) -> io::Result<()> {
+    let text = read(path)?;
+    let mut lines = HostsFileLines(text.lines().map(str::to_owned).collect());
+    change(&mut lines);
+    if !text.lines().eq(&lines.0) {
+        container_file::write(path, &(lines.0.join("\n") + "\n"))?;
+    }
+    Ok(())
+}
+
+/// Lines of a hosts file that Docker has written. It ends with a line `ADDRESS<tab>NAMES` for each
+/// address of the container.
+#[derive(Debug)]
+pub struct HostsFileLines(Vec<String>);
+
+impl HostsFileLines {
+    /// Writes an IPv4 address in its plain form. Docker 28 writes those from an IPAM plugin as
+    /// `::ffff:ADDRESS`.
+    pub fn unmap(&mut self, address: IpAddr) {
+        let mapped = format!("::ffff:{address}\t");
+        for line in &mut self.0 {
+            if let Some(names) = line.strip_prefix(&mapped) {
+                *line = format!("{address}\t{names}");
+            }
+        }
+    }
+
+    /// Removes the line for an address of the container. Docker doesn't recognise it after
+    /// [`Self::unmap`].
+    pub fn remove(&mut self, address: IpAddr) {
+        if let Some(position) = self.position(address) {
+            self.0.remove(position);
+        }
+    }
+
+    fn position(&self, address: IpAddr) -> Option<usize> {
+        let start = format!("{address}\t");
+        self.0.iter().rposition(|line| line.starts_with(&start))
+    }
+}
+
+/// Returns the first address of a name in the text of a hosts file.
+#[must_use]
+pub fn address_of(text: &str, name: &str) -> Option<IpAddr> {
+    text.lines().find_map(|line| {
+        let mut words = line
+            .split('#')
+            .next()
+            .unwrap_or_default()
+            .split_whitespace();
+        let address = words.next()?.parse().ok()?;
+        words.any(|word| word == name).then_some(address)
+    })
+}
+
+/// Writes the text to the file that is bind-mounted into the container, then replaces the file on
+/// the host by a copy. The container sees the new text, and later changes by Docker, which opens
+/// the file by its name, affect only the copy.
+///
+/// # Errors
+/// If the file is not a regular file, or cannot be written.
+pub fn rewrite(path: &Path, text: &str) -> io::Result<()> {
+    let mode = container_file::write(path, text)?.permissions().mode();
+    fs::remove_file(path)?;
+    OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode & 0o777)
+        .open(path)?
+        .write_all(text.as_bytes())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_is_that_of_weave_net() {
+        let addresses = ["10.32.0.5", "192.168.100.200"].map(|a| a.parse().unwrap());
+        let hosts = ["db:10.0.0.7", "six:fd00::7"].map(|h| h.parse().unwrap());
+        let whole = text(&addresses, Some("web.weave.local"), "web", &hosts);
+        let expected = "# created by Weave - BEGIN
+# container hostname
+10.32.0.5       web.weave.local web
+192.168.100.200 web.weave.local web
+
+# static names added with --add-host
+10.0.0.7         db
+fd00::7          six
+
+# default localhost entries
+127.0.0.1       localhost
+";
+        assert!(whole.starts_with(expected), "{whole}");
+        assert!(whole.ends_with("ff02::2         ip6-allrouters\n# created by Weave - END\n"));
+        assert!(text(&addresses, None, "web", &[]).contains("10.32.0.5       web\n"));
+    }
+
+    #[test]
+    fn finds_the_first_address_of_a_name() {
+        let text = "# 10.0.0.1 a\n127.0.0.1\tlocalhost\n172.17.0.1 host.docker.internal b # c\nx b\n10.0.0.2 b\n";
+        for (name, address) in [
+            ("host.docker.internal", Some("172.17.0.1")),
+            ("b", Some("172.17.0.1")),
+            ("a", None),
+            ("c", None),
+        ] {
+            let found = address_of(text, name).map(|a| a.to_string());
+            assert_eq!(found.as_deref(), address, "{name}");
+        }
+    }
+
+    #[test]
+    fn invalid_static_hosts_are_refused() {
+        for bad in [
+            "db",
+            ":10.0.0.1",
+            "db:",
+            "db:host-gateway",
+            "d b:10.0.0.1",
+            "d\nb:10.0.0.1",
+            "#:::1",
+        ] {
+            assert!(bad.parse::<StaticHost>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn an_open_file_is_changed_in_place_and_later_writes_go_to_a_copy() {
+        use std::io::Read as _;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("hosts");
+        fs::write(&path, "127.0.0.1 a much longer text than what is to come\n").unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+        let mut seen = fs::File::open(&path).unwrap();
+        rewrite(&path, "new\n").unwrap();
+        OpenOptions::new()
+            .append(true)
+            .open(&path)
+            .unwrap()
+            .write_all(b"docker\n")
+            .unwrap();
+        let mut text = String::new();
+        seen.read_to_string(&mut text).unwrap();
+        assert_eq!(text, "new\n");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "new\ndocker\n");
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o640
+        );
+    }
+
+    #[test]
+    fn only_dockers_lines_for_the_container_are_edited() {
+        let all: [IpAddr; 2] = ["10.40.0.1", "10.41.0.1"].map(|text| text.parse().unwrap());
+        let given = [
+            "::ffff:10.40.0.11\tother",
+            "10.40.0.1\textra",
+            "::ffff:10.40.0.1\tme",
+            "::ffff:10.41.0.1\tme",
+        ];
+        let mut lines = HostsFileLines(given.map(str::to_owned).into());
+        lines.unmap(all[0]);
+        lines.unmap(all[1]);
+        assert_eq!(
+            lines.0,
+            [given[0], given[1], "10.40.0.1\tme", "10.41.0.1\tme"]
+        );
+        lines.remove(all[0]);
+        assert_eq!(lines.0, [given[0], given[1], "10.41.0.1\tme"]);
+    }
+}

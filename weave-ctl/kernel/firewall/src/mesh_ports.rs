@@ -1,0 +1,520 @@
+//! Firewall rules that restrict access to the mesh ports to other hosts and to root on this host
+//! (docs/reference/isolation.md).
+//!
+//! VXLAN and sleeve identify a peer by its source address. Local users, and through NAT also
+//! containers and networks behind this host, send with the address of this host and could
+//! impersonate the peer. The nftables table `inet weave` therefore drops their packets to the mesh
+//! ports of this and of other hosts. The table remains while no daemon runs, because the kernel
+//! continues to forward packets.
+//!
+//! The table also drops packets from other hosts to 127.0.0.0/8. The kernel accepts them if
+//! `route_localnet` is set, as kube-proxy does, and would expose services that listen only on the
+//! loopback interface. And it drops packets that enter the host at a port of the weave bridge,
+//! which the rules of [`crate::gateway`] do not see.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use weave_common::VXLAN_PRIORITY;
+use weave_host_net::bridge::{VETH_PREFIX, VXLAN_PREFIX};
+use weave_host_net::device_names::PLUGIN_HOST_END;
+use weave_host_net::ovs_devices::DATAPATH;
+use weave_host_net::{bandwidth, xfrm};
+use weave_netlink::link::Link;
+use weave_netlink::{NetError, Netlink, Netns, underlay};
+use weave_types::socket_address::zone;
+use weave_types::trusted::TrustedSubnets;
+
+use crate::clear_vxlan::{self, EncryptedVxlan};
+use crate::managed::NftTables;
+use crate::{nft, refused};
+
+/// Name of the nftables table.
+pub(super) const TABLE: &str = "weave";
+/// Address family of the table: IPv4 and IPv6.
+const FAMILY: &str = "inet";
+/// Addresses reserved for documentation (RFC 5737, RFC 3849), used to look up the default routes.
+/// No packets are sent to these addresses.
+const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+/// The table.
+pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]).compared_by(refused::without_sets);
+
+/// Parameters of the rules.
+#[derive(Clone, Debug)]
+pub struct MeshPorts {
+    /// TCP and UDP port of the mesh; VXLAN uses the next port.
+    pub mesh: u16,
+    /// Name of the weave bridge.
+    pub bridge: String,
+    /// Peers that the operator has given. The interfaces that lead to them are external, except
+    /// bridges of containers.
+    pub given: Vec<SocketAddr>,
+    /// Addresses of peers in containers, virtual machines or networks behind this host, which may
+    /// use the ports.
+    pub behind: TrustedSubnets,
+    /// VXLAN traffic that must be encrypted; `None` without a password.
+    pub encrypted: Option<EncryptedVxlan>,
+    /// Whether tenants can have addresses translated, as with the Services of Kubernetes. No
+    /// translation may then lead to the ports, or away from them.
+    pub has_tenants: bool,
+}
+
+/// Returns the `nft` script that creates the table.
+pub async fn script(nl: &Netlink, links: &[Link], ports: &MeshPorts) -> String {
+    let mut external = find_external(nl, links, &ports.bridge).await;
+    let candidates: Vec<&Link> = links
+        .iter()
+        .filter(|link| {
+            !external.devices.contains(&link.name) && may_lead_to_peers(link, links, &ports.bridge)
+        })
+        .collect();
+
+    // Most hosts have no such interface, and need no look-ups.
+    if !candidates.is_empty() {
+        for peer in &ports.given {
+            let flow = underlay::UnderlayFlow {
+                zone: zone(*peer),
+                ..underlay::UnderlayFlow::to(peer.ip())
+            };
+            if let Ok(path) = underlay::path_of(nl, flow).await
+                && candidates.iter().any(|link| link.index == path.oif)
+            {
+                external.devices.insert(path.device);
+            }
+        }
+    }
+
+    script_text(ports, &external)
+}
+
+/// Returns whether the route to a given peer makes an interface external. An empty bridge may get
+/// containers later.
+fn may_lead_to_peers(link: &Link, links: &[Link], bridge: &str) -> bool {
+    match link.kind.as_deref() {
+        Some("bridge") => {
+            let ports: Vec<&Link> = links
+                .iter()
+                .filter(|port| port.master == Some(link.index))
+                .collect();
+            link.name != bridge && !ports.is_empty() && !ports.iter().any(|port| port.is_pair())
+        }
+        Some("veth" | "netkit" | "tun") => !is_bridge_port(link, links),
+        _ => false,
+    }
+}
+
+fn is_bridge_port(link: &Link, links: &[Link]) -> bool {
+    let master = links
+        .iter()
+        .find(|master| Some(master.index) == link.master);
+    master.is_some_and(|master| master.kind.as_deref() == Some("bridge"))
+}
+
+/// Returns the names of the interfaces through which packets of other hosts arrive.
+pub async fn external_devices(nl: &Netlink, links: &[Link], bridge: &str) -> BTreeSet<String> {
+    find_external(nl, links, bridge).await.devices
+}
+
+async fn find_external(nl: &Netlink, links: &[Link], bridge: &str) -> ExternalInterfaces {
+    let mut default_devices = Vec::new();
+    for address in EXTERNAL_ADDRESSES {
+        let path = underlay::path_to(nl, address).await;
+        default_devices.extend(path.ok().filter(|path| !path.local).map(|path| path.oif));
+    }
+    external(links, bridge, &default_devices)
+}
+
+/// Returns the table in the format of `nft list`, with packet counters and without the refused
+/// senders; `None` if the table or `nft` is missing.
+pub async fn list(ns: &Netns) -> Option<String> {
+    let shown = nft::list(ns, FAMILY, TABLE, None).await?;
+    Some(refused::without_sets(&shown))
+}
+
+/// Returns the number of dropped packets from the output of [`list`] with counters.
+#[must_use]
+pub fn dropped_packets(shown: &str) -> u64 {
+    let counts = shown.split("counter packets ").skip(1);
+    counts
+        .filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok())
+        .sum()
+}
+
+/// Deletes the table.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn clear(ns: &Netns) -> Result<(), NetError> {
+    nft::remove_table(ns, FAMILY, TABLE).await
+}
+
+/// Names of the interfaces through which packets of other hosts arrive.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct ExternalInterfaces {
+    /// Network cards, tunnels and other devices.
+    devices: BTreeSet<String>,
+    /// VRF devices. Packets that arrive through a device of a VRF, and packets that this host
+    /// sends, have the VRF device as their incoming interface.
+    vrfs: BTreeSet<String>,
+}
+
+/// Returns all interfaces except those that lead to containers and virtual machines.
+///
+/// Container runtimes use arbitrary names for bridges and veth pairs. A bridge is external if one
+/// of its ports is a network card. If the host is itself a container, its network card is a veth
+/// device, which is recognized by its name or by the default route. All other types (tunnels,
+/// VLANs, …) are external.
+fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> ExternalInterfaces {
+    let mut external = ExternalInterfaces::default();
+    for link in links {
+        let is_ours =
+            link.name == bridge || link.name.starts_with("vxlan-") || bandwidth::is_ifb(link);
+        // Packets from a bridge port have the bridge as their incoming interface.
+        if is_ours || link.name == xfrm::device::NAME || is_bridge_port(link, links) {
+            continue;
+        }
+
+        let is_external = match link.kind.as_deref() {
+            _ if default_devices.contains(&link.index) => true,
+            Some("bridge") => links
+                .iter()
+                .any(|port| port.master == Some(link.index) && is_network_card(port)),
+            Some("veth" | "netkit") => is_network_card(link),
+            // TAP devices belong to virtual machines; TUN devices, which have no Ethernet address,
+            // to VPNs.
+            Some("tun") => link.mac.is_none() || is_network_card(link),
+            _ => true,
+        };
+        match link.kind.as_deref() {
+            Some("vrf") => external.vrfs.insert(link.name.clone()),
+            _ => is_external && external.devices.insert(link.name.clone()),
+        };
+    }
+
+    external
+}
+
+/// Returns whether a device is hardware, is built on hardware, or has a name like hardware: `eth0`,
+/// `enp3s0`.
+fn is_network_card(link: &Link) -> bool {
+    match link.kind.as_deref() {
+        None | Some("bond" | "team" | "vlan") => true,
+        // `eni` is not matched: Amazon's CNI plugin gives this prefix to the interfaces of
+        // containers.
+        Some("veth" | "netkit" | "tun") => {
+            is_named(link, "eth", b"0123456789") || is_named(link, "en", b"opPsx")
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether a device's name begins with `prefix`, followed by one of the bytes in `next`.
+fn is_named(link: &Link, prefix: &str, next: &[u8]) -> bool {
+    link.name
+        .strip_prefix(prefix)
+        .and_then(|rest| rest.bytes().next())
+        .is_some_and(|byte| next.contains(&byte))
+}
+
+/// Returns the rules that close the ports of the weave bridge. A bridge hands frames for the group
+/// addresses of IEEE 802.1D to the host as if their port were an interface of its own.
+fn bridge_port_rules() -> String {
+    let plugin = PLUGIN_HOST_END;
+    // VXLAN devices of other programs may have such a name, so only these frames are dropped there.
+    format!(
+        "iifname \"{VETH_PREFIX}*\" drop\niifname \"{plugin}*\" drop\niifname \"{DATAPATH}\" drop\n\
+         iifname \"{VXLAN_PREFIX}*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n"
+    )
+}
+
+/// Returns the elements of a set of interfaces, which always includes the loopback interface.
+fn interface_set<'a>(names: impl Iterator<Item = &'a String>) -> String {
+    // Names that are unsafe in a script are ignored; they do not occur in practice.
+    names
+        .filter(|name| nft::is_safe_name(name) && *name != "lo")
+        .fold("\"lo\"".to_owned(), |set, name| {
+            format!("{set}, \"{name}\"")
+        })
+}
+
+/// Returns a rule for each subnet of peers behind this host. `address` is `saddr` or `daddr`.
+fn behind_rules(ports: &MeshPorts, prefix: &str, address: &str, verdict: &str) -> String {
+    ports
+        .behind
+        .texts()
+        .map(|subnet| {
+            let family = nft::family(subnet.contains(':'));
+            format!("{prefix}{family} {address} {subnet} {verdict}\n")
+        })
+        .collect()
+}
+
+/// Returns the elements of the set of VXLAN ports.
+fn vxlan_ports(ports: &MeshPorts) -> String {
+    // The kernel encrypts whatever goes to the VXLAN port of a neighbour, which may differ from
+    // that of this host.
+    let all: BTreeSet<String> = ports
+        .encrypted
+        .iter()
+        .flat_map(|encrypted| &encrypted.neighbours)
+        .map(SocketAddr::port)
+        .chain([ports.mesh.saturating_add(1)])
+        .map(|port| port.to_string())
+        .collect();
+
+    all.into_iter().collect::<Vec<_>>().join(", ")
+}
+
+/// Returns a chain that judges packets to the mesh ports.
+fn chain(name: &str, rules: &str) -> String {
+    /// Accepts TCP replies to clients on other hosts whose local port equals the mesh port, because
+    /// replies open no connection. A fragment too short to contain the flags does not match.
+    const ACCEPT_REPLIES: &str = "tcp flags & (ack | rst) != 0x0 return";
+
+    format!("chain {name} {{\n{ACCEPT_REPLIES}\n{rules}}}\n")
+}
+
+/// Returns a chain that keeps other rules from translating packets to the mesh ports. A connection
+/// is translated only once, and this translation changes nothing. Those of kube-proxy come at
+/// priority -110 or later.
+fn pin_chain(name: &str, condition: &str, mesh: u16, vxlan: &str) -> String {
+    let rules = [("ipv4", "ip"), ("ipv6", "ip6")].map(|(family, ip)| {
+        let verdict = format!("meta nfproto {family} {condition}dnat {ip} to {ip} daddr");
+        format!("udp dport {{ {mesh}, {vxlan} }} {verdict}\ntcp dport {mesh} {verdict}\n")
+    });
+
+    format!(
+        "chain pin_{name} {{\ntype nat hook {name} priority -150; policy accept;\n{}}}\n",
+        rules.concat()
+    )
+}
+
+fn script_text(ports: &MeshPorts, external: &ExternalInterfaces) -> String {
+    let devices = interface_set(external.devices.iter());
+    let with_vrfs = interface_set(external.devices.iter().chain(&external.vrfs));
+    let from_behind = behind_rules(ports, "", "saddr", "return");
+    let to_behind = behind_rules(ports, "", "daddr", "counter drop");
+    // After NAT only connection tracking has the original address. The rule is omitted if not
+    // needed, because connection tracking costs performance.
+    let from_behind_before_nat = behind_rules(ports, "ct original ", "saddr", "return");
+
+    let mesh = ports.mesh;
+    let vxlan = vxlan_ports(ports);
+    let hook = |name: &str, priority: i32, first: &str, chain: &str, last: &str| {
+        format!(
+            "chain {name} {{\ntype filter hook {name} priority {priority}; policy accept;\n{first}\
+             udp dport {{ {mesh}, {vxlan} }} jump {chain}\ntcp dport {mesh} jump {chain}\n{last}}}\n"
+        )
+    };
+    let if_encrypted = |rules: &str| match ports.encrypted {
+        Some(_) => rules.replace("PORTS", &vxlan),
+        None => String::new(),
+    };
+
+    // Each segment of ESP passes the hooks, so there is one chain for each, which the overlay's
+    // packets leave early. VXLAN packets of the kernel belong to the sender of the inner packet,
+    // and are recognised by their priority.
+    let accept_own = format!("meta priority {:x}:0 accept\n", VXLAN_PRIORITY >> 16);
+    let cards = interface_set(external.devices.iter().filter(|name| *name != DATAPATH));
+    let mut arriving = String::new();
+    if !ports.has_tenants {
+        arriving += &format!("udp dport {mesh} iifname {{ {cards} }} accept\n");
+    }
+    arriving += &if_encrypted(&format!("meta l4proto 50 iifname {{ {cards} }} accept\n"));
+    arriving += &bridge_port_rules();
+    let leaving = if_encrypted(clear_vxlan::OUTGOING) + &accept_own;
+
+    let (pinned, translated) = if ports.has_tenants {
+        (
+            pin_chain("prerouting", "fib daddr type local ", mesh, &vxlan)
+                + &pin_chain("output", "", mesh, &vxlan),
+            format!(
+                "ct status dnat oifname != \"{}\" counter drop\n",
+                ports.bridge
+            ),
+        )
+    } else {
+        Default::default()
+    };
+
+    [
+        nft::delete_table(FAMILY, TABLE),
+        format!("table {FAMILY} {TABLE} {{\n"),
+        refused::sets(),
+        pinned,
+        chain(
+            "to_host",
+            &format!("{translated}iifname {{ {with_vrfs} }} return\n{from_behind}{}counter drop\n", refused::rules(&ports.bridge)),
+        ),
+        // Traffic between containers is not restricted.
+        chain(
+            "through_host",
+            &format!(
+                "{translated}{from_behind}iifname {{ {with_vrfs} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
+            ),
+        ),
+        chain("from_host", "meta skuid != 0 counter drop\n"),
+        // Networks behind this host may use the ports with their own addresses, but not with an
+        // address of this host.
+        chain(
+            "after_nat",
+            &format!(
+                "meta skuid 0 return\n{from_behind_before_nat}iifname {{ {devices} }} fib saddr type local counter drop\n"
+            ),
+        ),
+        ports.encrypted.iter().map(EncryptedVxlan::chains).collect(),
+        hook("input", -10, &arriving, "to_host", &if_encrypted(clear_vxlan::INCOMING)),
+        hook("forward", -10, "", "through_host", ""),
+        // Runs after all chains that can change the route.
+        hook("output", 1000, &leaving, "from_host", &if_encrypted(clear_vxlan::QUOTING)),
+        // Runs directly after source NAT (priority 100).
+        hook("postrouting", 101, &accept_own, "after_nat", ""),
+        "chain prerouting {\ntype filter hook prerouting priority -300; policy accept;\n\
+         ip daddr 127.0.0.0/8 iifname != \"lo\" fib saddr type != local counter drop\n}\n}\n"
+            .to_owned(),
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use weave_net_testkit::new_host;
+
+    fn link(index: u32, name: &str, kind: &str, master: u32) -> Link {
+        Link {
+            index,
+            name: name.to_owned(),
+            kind: Some(kind.to_owned()).filter(|kind| !kind.is_empty()),
+            master: Some(master).filter(|master| *master != 0),
+            mac: (name != "tun0").then_some([2, 0, 0, 0, 0, 1]),
+            ..Link::default()
+        }
+    }
+
+    fn ports(behind: &str) -> MeshPorts {
+        MeshPorts {
+            mesh: 6783,
+            bridge: "weave".to_owned(),
+            given: Vec::new(),
+            has_tenants: true,
+            behind: behind.parse().unwrap(),
+            encrypted: EncryptedVxlan::outside("192.0.2.0/24,2001:db8::/32".parse().unwrap()),
+        }
+    }
+
+    #[test]
+    fn interfaces_that_lead_to_other_hosts() {
+        let links = [
+            link(1, "lo", "", 0),
+            link(2, "enp3s0", "", 0),
+            link(3, "br0", "bridge", 0),
+            link(4, "enp4s0", "", 3),
+            link(5, "vnet0", "tun", 3),
+            link(6, "docker0", "bridge", 0),
+            link(7, "veth1234567", "veth", 6),
+            link(8, "virbr0", "bridge", 0),
+            link(9, "vnet1", "tun", 8),
+            link(10, "weave", "bridge", 0),
+            link(11, "vxlan-6784", "vxlan", 10),
+            link(12, "vethwepl1", "veth", 10),
+            link(13, "cali0123", "veth", 0),
+            link(40, "lxc0123", "netkit", 0),
+            link(14, "eni0123", "veth", 0),
+            link(15, "eth0", "veth", 0),
+            link(16, "host0", "veth", 0),
+            link(17, "wg0", "wireguard", 0),
+            link(18, "tun0", "tun", 0),
+            link(19, "tap0", "tun", 0),
+            link(20, "br-empty", "bridge", 0),
+            link(21, "blue", "vrf", 0),
+            link(22, "eth1", "veth", 21),
+        ];
+        let found = external(&links, "weave", &[16]);
+        let devices: Vec<&str> = found.devices.iter().map(String::as_str).collect();
+        assert_eq!(
+            devices,
+            [
+                "br0", "enp3s0", "eth0", "eth1", "host0", "lo", "tun0", "wg0"
+            ]
+        );
+        assert_eq!(found.vrfs, ["blue".to_owned()].into());
+    }
+
+    #[test]
+    fn a_given_peer_makes_no_bridge_of_containers_external() {
+        let links = [
+            link(1, "zt0", "tun", 0),
+            link(2, "host0", "veth", 0),
+            link(3, "br-vpn", "bridge", 0),
+            link(4, "zt1", "tun", 3),
+            link(5, "docker0", "bridge", 0),
+            link(6, "veth1234567", "veth", 5),
+            link(7, "tap0", "tun", 5),
+            link(8, "br-empty", "bridge", 0),
+            link(9, "weave", "bridge", 0),
+            link(10, "vxlan-6784", "vxlan", 9),
+        ];
+        let found = links
+            .iter()
+            .filter(|link| may_lead_to_peers(link, &links, "weave"));
+        assert_eq!(Vec::from_iter(found.map(|link| link.index)), [1, 2, 3]);
+    }
+
+    #[test]
+    fn counters_of_dropped_packets_are_added() {
+        let shown = "chain a {\n counter packets 3 bytes 84 drop\n}\n iifname \"x\" counter packets 4 bytes 1 drop";
+        assert_eq!(dropped_packets(shown), 7);
+        assert_eq!(dropped_packets(""), 0);
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn the_kernel_accepts_repeated_installation() {
+        let nl = new_host().await;
+        let links = [
+            link(1, "lo", "", 0),
+            link(2, "eth0", "veth", 0),
+            link(3, "blue", "vrf", 0),
+        ];
+        for behind in ["", "10.0.0.0/8,10.1.0.0/16,fd00::/64"] {
+            let script = script(&nl, &links, &ports(behind)).await;
+            for _ in 0..2 {
+                nft::run_script(nl.ns(), script.clone()).await.unwrap();
+            }
+            let shown = list(nl.ns()).await.unwrap();
+            assert_eq!(
+                shown.matches("ip6 saddr fd00::/64").count(),
+                if behind.is_empty() { 0 } else { 3 },
+                "{shown}"
+            );
+            assert!(
+                shown.contains("udp dport { 6783, 6784 } jump to_host"),
+                "{shown}"
+            );
+            assert_eq!(dropped_packets(&shown), 0);
+        }
+        // Neighbours with other ports, of which one is this host's port of the mesh.
+        let mut ports = ports("");
+        let neighbours = [6783, 7001].map(|port| SocketAddr::from(([198, 51, 100, 1], port)));
+        if let Some(encrypted) = &mut ports.encrypted {
+            encrypted.neighbours = neighbours.into();
+        }
+        nft::run_script(nl.ns(), script(&nl, &links, &ports).await)
+            .await
+            .unwrap();
+        let shown = TABLES.list(nl.ns()).await.unwrap();
+        assert!(
+            ports.encrypted.is_none() || shown.contains("6784, 7001 } jump from_host"),
+            "{shown}"
+        );
+        clear(nl.ns()).await.unwrap();
+        clear(nl.ns()).await.unwrap();
+        assert_eq!(list(nl.ns()).await, None);
+    }
+}

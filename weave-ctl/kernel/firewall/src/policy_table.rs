@@ -1,0 +1,47 @@
+//! The nftables table `inet weave-policy`, which judges the connections that this host routes or
+//! translates (control.md 6.7).
+
+use weave_netlink::nfnetlink::{self, kernel, nfta};
+use weave_netlink::{NetError, Netns};
+
+use crate::managed::NftTables;
+use crate::nft;
+
+const FAMILY: &str = "inet";
+const TABLE: &str = "weave-policy";
+/// The table.
+pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
+
+/// Returns the script that replaces the table by one with these chains.
+#[must_use]
+pub fn script(chains: &str) -> String {
+    let deletion = nft::delete_table(FAMILY, TABLE);
+    format!("{deletion}table {FAMILY} {TABLE} {{\n{chains}}}\n")
+}
+
+/// Removes the rules of one chain, if that exists. This needs no `nft`, for which Docker must not
+/// wait.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn flush(ns: &Netns, chain: &str) -> Result<(), NetError> {
+    let attributes = [
+        nfnetlink::text(nfta::TABLE, TABLE),
+        nfnetlink::text(nfta::RULE_CHAIN, chain),
+    ];
+    let request = nfnetlink::message(
+        kernel::DELETE_RULE,
+        libc::NLM_F_ACK as u16,
+        kernel::INET,
+        0,
+        &attributes,
+    );
+
+    let flushed = nfnetlink::send(
+        ns,
+        "flush a chain of the nftables table weave-policy",
+        vec![request],
+    )
+    .await;
+    weave_netlink::link::ignore_errno(flushed, libc::ENOENT)
+}

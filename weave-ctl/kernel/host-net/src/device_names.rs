@@ -1,0 +1,8 @@
+//! Names of devices that Docker or its plugin creates, and that the bridge and the firewall must
+//! recognise.
+
+/// Name prefix of the host ends of the network plugin's interfaces.
+pub const PLUGIN_HOST_END: &str = "vethwl";
+/// Name of the bridge that Docker shares among the containers of all plugin networks, and of its
+/// Docker network.
+pub const GWBRIDGE: &str = "docker_gwbridge";

@@ -1,0 +1,141 @@
+//! Pair of interfaces between a container and the bridge: veth, or netkit, which lets a BPF program
+//! send frames to other hosts without a queue in between (docs/reference/kernels.md).
+//!
+//! The daemon's choice is stored as an alternative name of the bridge, so that commands, CNI and
+//! Docker's plugin create the same kind.
+
+use netlink_packet_route::link::{
+    InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkMessage, NetkitMode,
+};
+use rtnetlink::{LinkMessageBuilder, LinkNetkit, LinkUnspec};
+use weave_netlink::link::{Link, check_name};
+use weave_netlink::{Mac, NetError, Netlink};
+
+use crate::bridge::{MAX_MTU, is_port};
+
+/// Maximum size of a GSO packet from a container, in bytes: the maximum of IPv4 less 64 bytes for
+/// the outer headers, rounded down to a multiple of 64.
+pub const GUEST_GSO_MAX: u32 = 65_408;
+/// Alternative name of a bridge whose new ports are netkit pairs. The interface index follows, as
+/// names must be unique.
+const ALT_NAME_PREFIX: &str = "weave-with-netkit-ports-";
+
+/// Returns whether new containers on this bridge get netkit pairs.
+fn uses_netkit(bridge: &Link) -> bool {
+    bridge
+        .alternative_names
+        .iter()
+        .any(|name| name.starts_with(ALT_NAME_PREFIX))
+}
+
+/// Returns whether the kernel has netkit devices that can be bridge ports. Those of Linux 6.7 to
+/// 6.9 refuse MAC addresses (commit d6fe532b7499), and misclassify the packet type (commit
+/// 3998d184267d, of the same series).
+pub async fn has_netkit(nl: &Netlink) -> bool {
+    // Nothing is created: the kernel finds the invalid mode after it has accepted the kind and the
+    // address.
+    let probe = LinkNetkit::new("weaveprobe0", "weaveprobe1", NetkitMode::Other(u32::MAX))
+        .address(vec![2, 0, 0, 0, 0, 1])
+        .build();
+    let answer = nl.create_link("probe for netkit", probe).await;
+
+    // The error is ERANGE since Linux 6.13 (commit 0ebe224ffce8), which finds the invalid mode
+    // earlier.
+    answer.is_err_and(|error| matches!(error.errno(), Some(libc::EINVAL | libc::ERANGE)))
+}
+
+/// Chooses netkit or veth for new containers. Existing ones keep their interfaces.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), NetError> {
+    if uses_netkit(bridge) == netkit {
+        return Ok(());
+    }
+
+    let name = format!("{ALT_NAME_PREFIX}{}", bridge.index);
+    let action = format!(
+        "store the kind of containers' interfaces at {}",
+        bridge.name
+    );
+
+    if netkit {
+        nl.add_names(&action, bridge.index, vec![name]).await
+    } else {
+        nl.remove_names(&action, bridge.index, vec![name]).await
+    }
+}
+
+/// Returns the IDs of the network namespaces of all containers that are attached by netkit pairs.
+///
+/// # Errors
+/// If the kernel does not list its devices.
+pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
+    let links = nl.links().await?;
+    Ok(links
+        .into_iter()
+        .filter(|link| link.is(&InfoKind::Netkit) && is_port(&link.name))
+        .filter_map(|port| port.peer_nsid)
+        .collect())
+}
+
+/// Creates a pair whose container end is `guest`. The host end is a bridge port from the start and
+/// has the maximum MTU: packets too big for the overlay must reach the BPF program, which replies
+/// with ICMP, instead of being dropped within the pair. The names are those of the host end and,
+/// for error messages, of the container end. `group` is the link group of the host end.
+pub async fn create(
+    nl: &Netlink,
+    bridge: &Link,
+    (host_end, guest_end): (&str, &str),
+    mut guest: LinkMessageBuilder<LinkUnspec>,
+    mac: Option<Mac>,
+    group: u32,
+) -> Result<(), NetError> {
+    check_name(host_end)?;
+
+    if let Some(mac) = mac {
+        guest = guest.address(mac.to_vec());
+    }
+    let guest = with_one_queue(guest);
+
+    let (kind, data) = if uses_netkit(bridge) {
+        // The host end is the primary device: only through it can programs be attached or detached.
+        let data = vec![InfoNetkit::Mode(NetkitMode::L2), InfoNetkit::Peer(guest)];
+        (InfoKind::Netkit, InfoData::Netkit(data))
+    } else {
+        (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(guest)))
+    };
+
+    let host = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
+        .name(host_end)
+        .mtu(MAX_MTU)
+        .controller(bridge.index)
+        .append_extra_attribute(LinkAttribute::Group(group))
+        .set_info_data(data);
+
+    let created = nl.create_link("create it", with_one_queue(host)).await;
+    created.map_err(|error| NetError::VethPair {
+        host: host_end.to_owned(),
+        guest: guest_end.to_owned(),
+        source: Box::new(error),
+    })
+}
+
+/// Builds the message for an end with one queue. By default veth creates a queue for each CPU, and
+/// waits for an RCU grace period when it removes all but one.
+fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
+    end.append_extra_attribute(LinkAttribute::NumTxQueues(1))
+        .append_extra_attribute(LinkAttribute::NumRxQueues(1))
+        .build()
+}
+
+/// Limits the size of the packets that the container end of a new pair sends.
+pub async fn limit_packet_size(nl: &Netlink, guest: &Link) -> Result<(), NetError> {
+    let action = format!("limit the packet size of {}", guest.name);
+    nl.set(
+        &action,
+        guest.index,
+        LinkAttribute::GsoMaxSize(GUEST_GSO_MAX),
+    )
+    .await
+}

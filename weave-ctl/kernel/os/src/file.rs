@@ -1,0 +1,91 @@
+//! Reading and atomic replacement of small state files.
+
+use std::io::Write as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::{fs, io};
+
+/// Reads a file in JSON; `None` if it is missing or damaged.
+#[must_use]
+pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+/// Reads a file in JSON; `None` if it is missing.
+///
+/// # Errors
+/// If the file cannot be read, or is damaged.
+pub fn read_json_if_present<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    match fs::read(path) {
+        Ok(content) => Ok(Some(serde_json::from_slice(&content)?)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Replaces a file, so that readers see either the old or the new content. The content is first
+/// written to the same path with the extension `new`. It is not flushed to disk, and may be lost in
+/// a power failure.
+///
+/// ```no_run
+/// use std::path::Path;
+///
+/// let path = Path::new("/run/weave/ports.json");
+/// weave_os::file::replace(path, "[6783, 6784]")?;
+///
+/// let ports: Option<Vec<u16>> = weave_os::file::read_json(path);
+/// assert_eq!(ports, Some(vec![6783, 6784]));
+/// # Ok::<(), std::io::Error>(())
+/// ```
+///
+/// # Errors
+/// Fails if the file cannot be written; the old file then remains.
+pub fn replace(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
+    let new = path.with_extension("new");
+    fs::write(&new, content)?;
+    fs::rename(new, path)
+}
+
+/// Like [`replace`], for a file that only its owner may read and that must survive a power failure.
+/// Creates the directory. A file that has this content already is left alone, so that a full or
+/// read-only disk is no error then.
+///
+/// # Errors
+/// Fails if the file cannot be written; the old file then remains.
+pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
+    if fs::read(path).is_ok_and(|old| old == content) {
+        return Ok(());
+    }
+    fs::create_dir_all(directory_of(path))?;
+    replace_durably(path, content, 0o600)
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(Path::new("/"))
+}
+
+/// Like [`replace`], for a file that must survive a power failure. It gets the permissions `mode`,
+/// whatever the umask.
+///
+/// # Errors
+/// Fails if the file cannot be written; the old file then remains.
+pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let new = path.with_extension("new");
+    // Don't reuse a leftover file, which may have wider permissions.
+    let _ = fs::remove_file(&new);
+
+    let mut file = fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&new)?;
+    file.write_all(content)?;
+    file.set_permissions(fs::Permissions::from_mode(mode))?;
+    file.sync_all()?;
+
+    // Close the file before the rename, because a program cannot be run while it is open for
+    // writing.
+    drop(file);
+    fs::rename(new, path)?;
+    fs::File::open(directory_of(path))?.sync_all()
+}

@@ -1,0 +1,15 @@
+//! Small additions to the standard library's access to the operating system. Nothing here knows
+//! about networks or containers.
+//!
+//! [`file`](mod@file) replaces state files atomically, [`trusted_path`] checks who can change a
+//! file, and [`unix_socket`] creates sockets that are never open to the wrong users.
+
+pub mod descriptors;
+pub mod file;
+pub mod file_lease;
+pub mod route_table;
+pub mod sockopt;
+pub mod stream;
+pub mod trusted_path;
+pub mod unix_socket;
+pub mod unprivileged;

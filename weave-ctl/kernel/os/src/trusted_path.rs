@@ -1,0 +1,62 @@
+//! Checks that no user other than root can change a file that weave trusts, such as its
+//! configuration or its password.
+
+use std::fs::Metadata;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use weave_types::paths::absolute;
+
+/// Checks that only root can change what `path` leads to.
+///
+/// # Errors
+/// If the path leads nowhere. [`ErrorKind::PermissionDenied`] names the part that another user can change.
+pub fn check_trusted(path: &Path) -> io::Result<()> {
+    // This refuses a loop of symbolic links.
+    path.metadata()?;
+    let Some(part) = find_untrusted(absolute(path).components().as_path())? else {
+        return Ok(());
+    };
+
+    let why = format!(
+        "a user other than root can change {}: run 'chown root' and 'chmod go-w' on it",
+        part.display()
+    );
+    Err(io::Error::new(ErrorKind::PermissionDenied, why))
+}
+
+/// Returns a file, directory or symbolic link through which a user other than root can change what `path` leads to. The path must be absolute.
+///
+/// # Errors
+/// If a part of the path cannot be read.
+pub fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
+    // Check from the root down, so that nobody can replace a part after its check.
+    let ancestors: Vec<_> = path.ancestors().collect();
+    for part in ancestors.into_iter().rev() {
+        let metadata = part.symlink_metadata()?;
+        if !is_protected(&metadata) {
+            return Ok(Some(part.to_owned()));
+        }
+
+        if metadata.is_symlink() {
+            // `components` strips a trailing slash, which would make the kernel follow a further
+            // link without its being checked.
+            let target = part.with_file_name(part.read_link()?);
+            if let Some(untrusted) = find_untrusted(target.components().as_path())? {
+                return Ok(Some(untrusted));
+            }
+        }
+    }
+
+    Ok(None)
+}
+
+fn is_protected(metadata: &Metadata) -> bool {
+    let mode = metadata.mode();
+    let others_can_write = mode & 0o002 != 0 || (metadata.gid() != 0 && mode & 0o020 != 0);
+    // In a sticky directory such as /tmp, only the owner of an entry can replace it. The mode of a
+    // link has no meaning.
+    let is_sticky = metadata.is_dir() && mode & 0o1000 != 0;
+    metadata.uid() == 0 && (!others_can_write || is_sticky || metadata.is_symlink())
+}
