@@ -7,6 +7,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use anyhow::{Context, Result};
+use etherparse::checksum::Sum16BitWords;
+use etherparse::{ArpEthIpv4Packet, ArpOperation, IpNumber, Ipv4Header, Ipv6Header, UdpHeader};
 use socket2::SockRef;
 
 use crate::lab::netns;
@@ -146,46 +148,23 @@ pub fn tagged(tags: &[u16], ethertype: u16, packet: &[u8]) -> Vec<u8> {
 /// destination port.
 #[must_use]
 pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, payload: impl AsRef<[u8]>) -> Vec<u8> {
-    let payload = payload.as_ref();
-    let [udp_len, len] = [8, 28].map(|headers| (payload.len() + headers) as u16);
-
-    let mut packet = vec![0x45, 0];
-    packet.extend(len.to_be_bytes());
-    packet.extend([0, 0, 0, 0, 64, libc::IPPROTO_UDP as u8, 0, 0]);
-    packet.extend(source.octets());
-    packet.extend(target.octets());
-    let sum = checksum(&packet).to_be_bytes();
-    packet.splice(10..12, sum);
-
-    for word in [port, port, udp_len, 0] {
-        packet.extend(word.to_be_bytes());
-    }
-    packet.extend(payload);
-    packet
+    let datagram = udp_datagram(port, port, payload.as_ref());
+    ipv4(source, target, IpNumber::UDP, 64, &datagram)
 }
 
-/// Returns the EtherType and the IPv4 or IPv6 packet of a UDP datagram. The length of `payload`
-/// must be even.
+/// Returns the EtherType and the IPv4 or IPv6 packet of a UDP datagram.
 ///
 /// # Errors
 /// If the addresses are of different families.
 pub fn udp_frame(source: SocketAddr, target: SocketAddr, payload: &[u8]) -> Result<Vec<u8>> {
-    let header = [source.port(), target.port(), 8 + payload.len() as u16, 0].map(u16::to_be_bytes);
-    let datagram = [header.as_flattened(), payload].concat();
+    let datagram = udp_datagram(source.port(), target.port(), payload);
     match (source, target) {
         (SocketAddr::V4(source), SocketAddr::V4(target)) => {
-            let mut packet = udp(*source.ip(), *target.ip(), 0, payload);
-            packet.splice(20.., datagram);
+            let packet = ipv4(*source.ip(), *target.ip(), IpNumber::UDP, 64, &datagram);
             Ok(tagged(&[], libc::ETH_P_IP as u16, &packet))
         }
         (SocketAddr::V6(source), SocketAddr::V6(target)) => {
-            let packet = ipv6(
-                *source.ip(),
-                *target.ip(),
-                libc::IPPROTO_UDP as u8,
-                &datagram,
-                6,
-            );
+            let packet = ipv6(*source.ip(), *target.ip(), IpNumber::UDP, &datagram, 6);
             Ok(tagged(&[], libc::ETH_P_IPV6 as u16, &packet))
         }
         _ => anyhow::bail!("{source} and {target} are of different families"),
@@ -195,45 +174,28 @@ pub fn udp_frame(source: SocketAddr, target: SocketAddr, payload: &[u8]) -> Resu
 /// Returns an ARP request for `target`, with `mac` and `source` as the sender's addresses.
 #[must_use]
 pub fn arp_request(mac: [u8; 6], source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
-    let mut packet = vec![0, 1, 8, 0, 6, 4, 0, 1];
-    packet.extend(mac);
-    packet.extend(source.octets());
-    packet.extend([0; 6]);
-    packet.extend(target.octets());
-    packet
+    let request = ArpEthIpv4Packet {
+        operation: ArpOperation::REQUEST,
+        sender_mac: mac,
+        sender_ipv4: source.octets(),
+        target_mac: [0; 6],
+        target_ipv4: target.octets(),
+    };
+    request.to_bytes().to_vec()
 }
 
 /// Returns an IPv6 packet with an ICMPv6 message, whose checksum is filled in. The hop limit is
 /// 255, as neighbour discovery requires.
 #[must_use]
 pub fn icmpv6(source: Ipv6Addr, target: Ipv6Addr, message: &[u8]) -> Vec<u8> {
-    ipv6(source, target, libc::IPPROTO_ICMPV6 as u8, message, 2)
+    ipv6(source, target, IpNumber::IPV6_ICMP, message, 2)
 }
 
-/// Returns an IPv4 packet with an IGMP message, whose checksum is filled in. The length of
-/// `message` must be even.
+/// Returns an IPv4 packet with an IGMP message, whose checksum is filled in.
 #[must_use]
 pub fn igmp(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Vec<u8> {
-    let len = (20 + message.len() as u16).to_be_bytes();
-    let start = [
-        0x45,
-        0,
-        len[0],
-        len[1],
-        0,
-        0,
-        0,
-        0,
-        1,
-        libc::IPPROTO_IGMP as u8,
-        0,
-        0,
-    ];
-
-    let mut packet = [&start[..], &source.octets(), &group.octets(), message].concat();
-    let header_sum = checksum(&packet[..20]).to_be_bytes();
-    packet.splice(10..12, header_sum);
-    packet.splice(22..24, checksum(message).to_be_bytes());
+    let mut packet = ipv4(source, group, IpNumber::IGMP, 1, message);
+    packet.splice(22..24, checksum(message));
     packet
 }
 
@@ -248,37 +210,76 @@ pub fn mld(source: Ipv6Addr, group: Ipv6Addr, message: &[u8]) -> Vec<u8> {
     packet
 }
 
+/// Returns a UDP datagram without a checksum.
+fn udp_datagram(source_port: u16, destination_port: u16, payload: &[u8]) -> Vec<u8> {
+    let header = UdpHeader {
+        source_port,
+        destination_port,
+        length: (UdpHeader::LEN + payload.len()) as u16,
+        checksum: 0,
+    };
+    [&header.to_bytes(), payload].concat()
+}
+
+/// Returns an IPv4 packet that may be fragmented.
+fn ipv4(
+    source: Ipv4Addr,
+    target: Ipv4Addr,
+    protocol: IpNumber,
+    time_to_live: u8,
+    payload: &[u8],
+) -> Vec<u8> {
+    let mut header = Ipv4Header {
+        total_len: (Ipv4Header::MIN_LEN + payload.len()) as u16,
+        dont_fragment: false,
+        time_to_live,
+        protocol,
+        source: source.octets(),
+        destination: target.octets(),
+        ..Ipv4Header::default()
+    };
+    header.header_checksum = header.calc_header_checksum();
+    [header.to_bytes().as_slice(), payload].concat()
+}
+
 /// Returns an IPv6 packet with a message, whose checksum is filled in at the offset `sum_at`.
 fn ipv6(
     source: Ipv6Addr,
     target: Ipv6Addr,
-    protocol: u8,
+    protocol: IpNumber,
     message: &[u8],
     sum_at: usize,
 ) -> Vec<u8> {
-    let len = (message.len() as u16).to_be_bytes();
-    let addresses = [source.octets(), target.octets()].concat();
-    let pseudo = [&addresses[..], &[0, 0], &len, &[0, 0, 0, protocol], message].concat();
+    let header = Ipv6Header {
+        payload_length: message.len() as u16,
+        next_header: protocol,
+        hop_limit: 255,
+        source: source.octets(),
+        destination: target.octets(),
+        ..Ipv6Header::default()
+    };
+    let len = header.payload_length.to_be_bytes();
+    let pseudo = [
+        &header.source[..],
+        &header.destination,
+        &len,
+        &[0, protocol.0],
+        message,
+    ]
+    .concat();
 
-    let mut packet = vec![0x60, 0, 0, 0, len[0], len[1], protocol, 255];
-    packet.extend(addresses);
-    packet.extend(message);
-    packet.splice(40 + sum_at..42 + sum_at, checksum(&pseudo).to_be_bytes());
+    let mut packet = [&header.to_bytes(), message].concat();
+    packet.splice(40 + sum_at..42 + sum_at, checksum(&pseudo));
     packet
 }
 
-/// Returns the checksum of RFC 1071. The length must be even.
-fn checksum(bytes: &[u8]) -> u16 {
-    let mut sum = 0;
-    for pair in bytes.chunks_exact(2) {
-        sum += pair
-            .iter()
-            .fold(0, |word, byte| word << 8 | u32::from(*byte));
-    }
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
+/// Returns the checksum of RFC 1071.
+fn checksum(bytes: &[u8]) -> [u8; 2] {
+    // etherparse adds the words in native byte order.
+    Sum16BitWords::new()
+        .add_slice(bytes)
+        .ones_complement()
+        .to_ne_bytes()
 }
 
 /// Opens a packet socket for the interface `device` in the network namespace of this thread.

@@ -1,5 +1,6 @@
-//! Random numbers that depend only on a seed (xorshift64*). They are good enough for tests and need
-//! no dependency.
+//! Random numbers that depend only on a seed (xorshift64*). `rand` is not used, because seeds such
+//! as those in `tests/reachability.rs` were chosen for what they cover, and a new version of `rand`
+//! may turn a seed into other numbers.
 
 /// Random number generator.
 #[derive(Debug, Clone)]

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use weave_tests::endpoints::{Endpoint, connection_address};
 use weave_tests::lab::firewall::SLEEVE_PORT;
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
+use weave_tests::packets;
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::random::Random;
 use weave_tests::sleeve::{ENCRYPTED, OPEN, PASSWORD, next_sender_id};
@@ -197,33 +198,10 @@ fn forged_packet(
     port: u16,
     text: &[u8],
 ) -> Vec<u8> {
-    let udp = 8 + text.len() as u16;
-    // IPv4 header: no options, ID 1, TTL 64, protocol 17 (UDP), source 10.47.0.1. The checksum is
-    // filled in below.
-    let mut ip = vec![0x45, 0];
-    ip.extend((20 + udp).to_be_bytes());
-    ip.extend([0, 1, 0, 0, 64, 17, 0, 0]);
-    ip.extend([10, 47, 0, 1]);
-    ip.extend(to.ip.octets());
-
-    let words = ip.chunks(2).map(|pair| match pair {
-        [high, low] => u32::from(u16::from_be_bytes([*high, *low])),
-        _ => 0,
-    });
-    let sum: u32 = words.sum();
-    let once = (sum & 0xffff) + (sum >> 16);
-    let checksum = !((once & 0xffff) + (once >> 16)) as u16;
-    ip.splice(10..12, checksum.to_be_bytes());
-
     // Ethernet header: broadcast destination, arbitrary source, type IPv4.
     let mut frame = vec![0xff; 6];
     frame.extend([0x02, 0, 0, 0, 0x66, 0x66, 0x08, 0x00]);
-    frame.extend(ip);
-    // UDP header: ports, length, no checksum.
-    for field in [port, port, udp, 0] {
-        frame.extend(field.to_be_bytes());
-    }
-    frame.extend(text);
+    frame.extend(packets::udp([10, 47, 0, 1].into(), to.ip, port, text));
 
     // Sleeve packet: the sender's name, then one record with source peer, destination peer, length
     // and frame.

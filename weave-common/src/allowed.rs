@@ -47,7 +47,7 @@ const DISCOVERY_HOP_LIMIT: u8 = 255;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct AllowedKey {
-    /// [`AllowedKey::HOLDERS`]; or [`AllowedKey::GRANTS`] or [`AllowedKey::HIDDEN`], plus a short
+    /// [`AllowedKey::RECEIVERS`]; or [`AllowedKey::GRANTS`] or [`AllowedKey::HIDDEN`], plus a short
     /// ID.
     space: u64,
     ip: Ipv6,
@@ -55,7 +55,7 @@ pub struct AllowedKey {
 
 impl AllowedKey {
     /// Key space of the host that gets the packets for each prefix, and of the broadcast addresses.
-    pub const HOLDERS: u32 = 1 << 16;
+    pub const RECEIVERS: u32 = 1 << 16;
     /// Key space of the prefixes that a host has been granted.
     pub const GRANTS: u32 = 2 << 16;
     /// Key space of the prefixes whose floods a host does not get.
@@ -126,7 +126,7 @@ pub trait AllowedTable {
     /// Returns whether an address is on a named network outside a host's scope.
     fn is_foreign(&self, host: Self::Host, ip: Ipv6) -> bool;
     /// Returns the owner of an address, or else one of the other hosts to which it is granted.
-    fn holder(&self, ip: Ipv6) -> Option<Self::Host>;
+    fn receiver(&self, ip: Ipv6) -> Option<Self::Host>;
     /// Returns whether an address is the broadcast address of a subnet on this host.
     fn is_broadcast(&self, ip: Ipv6) -> bool;
 }
@@ -180,7 +180,7 @@ pub enum FrameRoute<Host> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
     /// The message is a request, for the hosts that may use this address.
-    Holders(Ipv6),
+    Users(Ipv6),
     /// The message is an announcement, for the hosts that may be sending to this address.
     Clients(Ipv6),
     /// The message is a router advertisement.
@@ -388,11 +388,11 @@ impl Packet {
         Some(match self.kind {
             FrameContent::Invalid | FrameContent::Other | FrameContent::Ip => return None,
             FrameContent::Arp if self.is_gratuitous() => Audience::Clients(self.source),
-            FrameContent::Arp => Audience::Holders(self.destination),
+            FrameContent::Arp => Audience::Users(self.destination),
             FrameContent::Claim if !is_unspecified(self.source) => Audience::Clients(self.target),
-            FrameContent::Claim | FrameContent::Solicitation => Audience::Holders(self.target),
+            FrameContent::Claim | FrameContent::Solicitation => Audience::Users(self.target),
             // Routers have a grant for the link-local addresses.
-            FrameContent::RouterSolicitation => Audience::Holders(self.source),
+            FrameContent::RouterSolicitation => Audience::Users(self.source),
             FrameContent::Router => Audience::All,
         })
     }
@@ -452,7 +452,7 @@ impl Packet {
 
         let host = by_mac
             .filter(|host| table.owns(*host, ip) || table.is_granted(*host, ip))
-            .or_else(|| table.holder(ip));
+            .or_else(|| table.receiver(ip));
         host.map_or(FrameRoute::Refused, FrameRoute::To)
     }
 

@@ -215,7 +215,7 @@ impl AllowedTable for Trie {
     #[inline(always)]
     fn owns(&self, host: u32, ip: Ipv6) -> bool {
         let entry =
-            look_up(AllowedKey::HOLDERS, ip) & (AllowedEntry::OWNER | AllowedEntry::SHORT_ID);
+            look_up(AllowedKey::RECEIVERS, ip) & (AllowedEntry::OWNER | AllowedEntry::SHORT_ID);
         entry == AllowedEntry::OWNER | host as u16
     }
 
@@ -230,14 +230,14 @@ impl AllowedTable for Trie {
     }
 
     #[inline(always)]
-    fn holder(&self, ip: Ipv6) -> Option<u32> {
-        let entry = look_up(AllowedKey::HOLDERS, ip);
+    fn receiver(&self, ip: Ipv6) -> Option<u32> {
+        let entry = look_up(AllowedKey::RECEIVERS, ip);
         (entry & AllowedEntry::HOST != 0).then_some((entry & AllowedEntry::SHORT_ID).into())
     }
 
     #[inline(always)]
     fn is_broadcast(&self, ip: Ipv6) -> bool {
-        look_up(AllowedKey::HOLDERS, ip) & AllowedEntry::BROADCAST != 0
+        look_up(AllowedKey::RECEIVERS, ip) & AllowedEntry::BROADCAST != 0
     }
 }
 
@@ -313,7 +313,7 @@ extern "C" fn route_packet(by_mac: u32) -> u32 {
 extern "C" fn route_flood(own_id: u32) -> u32 {
     match PACKET.get(0).and_then(Packet::audience) {
         None => ALL,
-        Some(Audience::Holders(ip)) => match Trie.holder(ip) {
+        Some(Audience::Users(ip)) => match Trie.receiver(ip) {
             Some(peer) if peer != own_id && Trie.owns(peer, ip) => peer,
             _ => NOBODY,
         },

@@ -194,7 +194,7 @@ impl World<Daemon> {
                 continue;
             };
             let known: BTreeMap<_, _> = world
-                .holders
+                .owners
                 .iter()
                 .map(|(addr, holder)| (*addr, &holder.workload.name))
                 .collect();

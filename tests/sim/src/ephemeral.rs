@@ -2,7 +2,7 @@
 
 use weave_ipam::mode::InitMode;
 use weave_membership::roster::{
-    Applicant, Credentials, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose,
+    Applicant, Credentials, Fingerprint, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose,
 };
 use weave_node::{AddressUse, TrustRequest};
 use weave_types::address::Address;
@@ -14,7 +14,7 @@ pub const PERMANENT: usize = 3;
 /// Absence after which an ephemeral host is removed, in seconds.
 pub const ABSENCE: u32 = 30;
 /// ID of the admin's token.
-const TOKEN: Hex<16> = Hex([1; 16]);
+const TOKEN: Fingerprint = Fingerprint::from_bytes([1; 16]);
 
 pub(crate) fn key(node: usize) -> SecretKey {
     Hex::hash_of(&node.to_be_bytes()).into()

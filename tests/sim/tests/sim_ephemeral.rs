@@ -78,7 +78,7 @@ fn a_host_stops_using_its_addresses_before_they_are_taken_over() {
 }
 
 #[test]
-fn a_host_keeps_its_addresses_while_its_lessor_is_down() {
+fn a_host_keeps_its_addresses_while_its_lease_server_is_down() {
     let (mut world, address) = world_with_guest(1);
 
     world.crash(0);
@@ -95,7 +95,7 @@ fn a_host_keeps_its_addresses_while_its_lessor_is_down() {
 }
 
 #[test]
-fn blocks_that_the_lessor_hears_of_late_are_taken_over_too() {
+fn blocks_that_the_lease_server_hears_of_late_are_taken_over_too() {
     let (mut world, address) = world_with_guest(2);
     world.partition(|node| usize::from(node == 0));
 
@@ -149,7 +149,7 @@ fn a_revoked_host_loses_its_addresses_and_burns_the_token() {
 }
 
 #[test]
-fn a_frozen_host_on_the_route_to_the_lessor_ends_no_lease() {
+fn a_frozen_host_on_the_route_to_the_lease_server_ends_no_lease() {
     const GUESTS: usize = 16;
     let mut world = World::with_ephemeral_token_and_limit(5, GUESTS, 4);
     let guests = GUEST..GUEST + GUESTS;

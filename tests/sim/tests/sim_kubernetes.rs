@@ -1,6 +1,7 @@
 //! Simulation of a Kubernetes cluster, whose members are its Node objects (control.md 5.6).
 
 use weave_ipam::mode::InitMode;
+use weave_membership::roster::PublicKey;
 use weave_node::NodeList;
 use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, World, address, name};
 
@@ -126,7 +127,7 @@ fn the_password_does_not_give_a_peer_the_name_of_a_node() {
     // The name now belongs to a node with another key. An address that needs no key does not help.
     let mut nodes = list(&world, &OTHERS);
     let mut successor = world.nodes[DELETED].node_identity();
-    successor.key.0[0] ^= 1;
+    successor.key = PublicKey::from_bytes(successor.key.as_bytes().map(|byte| !byte));
     nodes.identities.insert(successor);
     nodes.keyless.insert(address(DELETED).ip().into());
 

@@ -12,7 +12,9 @@ use weave_names::zone::{SharedZone, ZoneAnswer};
 use weave_networks::NetworkRequest;
 use weave_sim::{ClientRequest, Daemon, World, name};
 use weave_types::address::Cidr;
-use weave_types::network::{NetworkEntry, NetworkHolder, NetworkSpec, NetworkStanding, Networks};
+use weave_types::network::{
+    NetworkEntry, NetworkReference, NetworkSpec, NetworkStanding, Networks,
+};
 
 fn create_network(world: &mut World<Daemon>) -> Cidr {
     let subnet = "10.40.1.0/24".parse().unwrap();
@@ -24,7 +26,11 @@ fn create_network(world: &mut World<Daemon>) -> Cidr {
     };
     world.send_request(
         0,
-        ClientRequest::Network(NetworkRequest::Hold(spec, NetworkHolder::User, Vec::new())),
+        ClientRequest::Network(NetworkRequest::Acquire(
+            spec,
+            NetworkReference::User,
+            Vec::new(),
+        )),
     );
     world.run(5);
     subnet

@@ -15,7 +15,7 @@ use weave_node::TrustRequest;
 use weave_sim::{ClientRequest, Daemon, LaunchOptions, Settings, Stall, World, name};
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::name::PeerName;
-use weave_types::network::{Network, NetworkHolder, NetworkSpec, NetworkStanding, halves};
+use weave_types::network::{Network, NetworkReference, NetworkSpec, NetworkStanding, halves};
 use weave_types::routes::Route;
 
 const RANGE: &str = "10.32.0.0/12";
@@ -88,7 +88,7 @@ impl Cluster {
         };
         self.ask(
             node,
-            NetworkRequest::Hold(spec, NetworkHolder::User, Vec::new()),
+            NetworkRequest::Acquire(spec, NetworkReference::User, Vec::new()),
         );
     }
 
@@ -548,7 +548,7 @@ fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
     };
     cluster.ask(
         2,
-        NetworkRequest::Hold(spec, NetworkHolder::User, vec![route]),
+        NetworkRequest::Acquire(spec, NetworkReference::User, vec![route]),
     );
     assert!(cluster.refusals().contains("172.22.0.0/16 through vpn0"));
 

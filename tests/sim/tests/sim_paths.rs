@@ -31,13 +31,13 @@ fn fall_back_and_return(mut net: PingNetwork, order: &[FramePath]) {
         // A stream has to be dialled first, and gets more time before it is given up.
         net.recover(if matches!(*path, TCP | RELAY) { 6 } else { 3 });
         net.reach(*path, 20);
-        net.hold(*path, 3);
+        net.assert_path(*path, 3);
     }
 
     for (count, path) in order.iter().enumerate().rev().skip(1) {
         net.block(&protocols[..count]);
         net.always("no loss on the way back", 60, |echo| echo.is_some());
-        net.hold(*path, 3);
+        net.assert_path(*path, 3);
     }
 }
 
@@ -124,7 +124,7 @@ fn a_lossy_path_gives_way_to_a_relay() {
     let mut net = PingNetwork::on(3, NAT_T);
     net.shape([A, B], Interface::Primary, |link| link.loss_percent = 30);
     net.send(90);
-    net.hold(RELAY, 60);
+    net.assert_path(RELAY, 60);
     net.shape([A, B], Interface::Primary, |link| link.loss_percent = 0);
     net.reach(NAT_T, 300);
 }
@@ -137,7 +137,7 @@ fn the_nearer_of_two_relays_is_used_until_it_dies() {
         net.set_delay([B, far], 80);
         net.start();
         net.reach(FramePath::Relay(near), 30);
-        net.hold(FramePath::Relay(near), 30);
+        net.assert_path(FramePath::Relay(near), 30);
 
         net.world.power_off(near);
         net.reach(FramePath::Relay(far), 4);
@@ -153,7 +153,7 @@ fn jitter_moves_no_traffic() {
                 link.jitter = Duration::from_millis(40)
             });
         }
-        net.hold(path, 300);
+        net.assert_path(path, 300);
     }
 }
 
@@ -196,10 +196,10 @@ fn a_stalled_daemon_causes_no_fallback() {
         for (node, seconds) in [(A, 1), (B, 1), (A, 20), (B, 20)] {
             net.note(&format!("host {node} is {stall:?}"));
             net.world.stall(node, stall);
-            net.hold(path, seconds);
+            net.assert_path(path, seconds);
             net.note("resumed");
             net.world.resume(node);
-            net.hold(path, 5);
+            net.assert_path(path, 5);
         }
     }
 }
@@ -216,7 +216,7 @@ fn an_mtu_black_hole_is_found_and_its_end_too() {
         net.until("packets that just fit", 30, |echo| {
             echo.len >= 1280 && echo.paths == [path; 2]
         });
-        net.hold(path, 30);
+        net.assert_path(path, 30);
 
         net.shape([A, B], Interface::Primary, |link| link.mtu = 1500);
         net.until("long packets again", 180, |echo| {
@@ -231,7 +231,7 @@ fn probes_of_an_idle_pair_are_cheap() {
         let mut net = PingNetwork::on(9, path);
         net.world.run(600);
         net.limit_probes(27, |net| net.world.run(1200));
-        net.hold(path, 1);
+        net.assert_path(path, 1);
     }
 }
 
@@ -241,7 +241,7 @@ fn probes_beside_one_ping_a_second_are_cheap() {
         let mut net = PingNetwork::on(10, path);
         net.interval = Duration::from_secs(1);
         net.send(300);
-        net.limit_probes(150, |net| net.hold(path, 600));
+        net.limit_probes(150, |net| net.assert_path(path, 600));
     }
 }
 
@@ -340,7 +340,7 @@ fn paths_converge_after_random_faults() {
         net.recover(60);
         net.reach(NAT_T, 600);
         net.send(60);
-        net.hold(NAT_T, 60);
+        net.assert_path(NAT_T, 60);
         net.world
             .run_until("a common topology", 60, |world| world.converged());
     }

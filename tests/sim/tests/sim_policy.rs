@@ -67,7 +67,7 @@ fn attach(world: &mut World<Daemon>, container: &str, addr: Address) -> u64 {
         );
     }
 
-    let holder = world.enforced_holder(1, addr).map(str::to_owned);
+    let holder = world.enforced_owner(1, addr).map(str::to_owned);
     // Late confirmations count too.
     world.run(1);
     let sent = world.traffic.since(&before);
@@ -128,7 +128,7 @@ fn may_send(world: &World<Daemon>, node: usize) -> bool {
 }
 
 fn check_quarantine_ends(world: &mut World<Daemon>) {
-    assert_eq!(world.enforced_holder(SERVER, address(11)), Some("client"));
+    assert_eq!(world.enforced_owner(SERVER, address(11)), Some("client"));
     assert!(
         !may_send(world, SERVER) && may_send(world, 5),
         "{}",
@@ -139,7 +139,7 @@ fn check_quarantine_ends(world: &mut World<Daemon>) {
     world.run_until("the end of the quarantine", 120, |world| {
         may_send(world, SERVER).then_some(()).ok_or(String::new())
     });
-    assert_ne!(world.enforced_holder(SERVER, address(11)), Some("client"));
+    assert_ne!(world.enforced_owner(SERVER, address(11)), Some("client"));
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn the_bridge_gets_no_address_that_a_host_attributes_to_a_container() {
     assert!(!expose(&mut world));
     world.resume(SERVER);
     assert!(expose(&mut world));
-    assert_eq!(world.enforced_holder(SERVER, address(11)), None);
+    assert_eq!(world.enforced_owner(SERVER, address(11)), None);
 }
 
 /// Allocates an address, and returns it.
@@ -261,7 +261,7 @@ fn a_host_that_forwards_must_confirm_a_reused_address() {
         release(&mut world, 0, "client");
         succeed_client(&mut world, "guest");
         world.run(100);
-        assert_eq!(world.enforced_holder(RELAY, address(11)), Some("client"));
+        assert_eq!(world.enforced_owner(RELAY, address(11)), Some("client"));
         assert!(!world.enforced_egress(0, ends, 80), "{document}");
 
         world.resume(RELAY);
@@ -301,5 +301,5 @@ fn a_vacated_address_is_no_further_source_until_the_hosts_have_confirmed() {
             .then_some(())
             .ok_or(String::new())
     });
-    assert_eq!(world.enforced_holder(SERVER, address(11)), None);
+    assert_eq!(world.enforced_owner(SERVER, address(11)), None);
 }

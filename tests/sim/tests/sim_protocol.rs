@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use weave_membership::members::Members;
 use weave_membership::roster::setting::ClusterSetting;
 use weave_membership::roster::token::JoinToken;
-use weave_membership::roster::{Credentials, Hex, SignaturePurpose};
+use weave_membership::roster::{Credentials, Fingerprint, Hex, SignaturePurpose};
 use weave_mesh::core::MeshInput;
 use weave_mesh::handshake::DIALECT;
 use weave_mesh::host_records;
@@ -19,7 +19,7 @@ use weave_mesh::signing::SignedSubject;
 use weave_networks::NetworkRequest;
 use weave_node::{NodeOutput, Save};
 use weave_sim::{ClientRequest, Daemon, Process as _, World, name};
-use weave_types::network::{NetworkHolder, NetworkSpec};
+use weave_types::network::{NetworkReference, NetworkSpec};
 
 /// Returns a cluster in which only the admin runs, and host 1 has nothing but its key and the first
 /// roster.
@@ -35,8 +35,8 @@ fn cluster() -> World<Daemon> {
 
 fn token() -> JoinToken {
     JoinToken {
-        cluster: Hex([1; 16]),
-        issuer: Hex([2; 16]),
+        cluster: Fingerprint::from_bytes([1; 16]),
+        issuer: Fingerprint::from_bytes([2; 16]),
         secret: Hex([3; 16]),
         addresses: vec!["192.0.2.1:7000".to_owned()],
         settings: vec![ClusterSetting::Port(7000)],
@@ -59,9 +59,9 @@ fn record() -> Value {
         ClientRequest::Trust(json!({"grant": {"host": "host1", "projects": ["shop"]}}).to_string()),
         ClientRequest::NameAddress("web".to_owned(), address),
         ClientRequest::Document("guard".to_owned(), Some(80)),
-        ClientRequest::Network(NetworkRequest::Hold(
+        ClientRequest::Network(NetworkRequest::Acquire(
             network,
-            NetworkHolder::User,
+            NetworkReference::User,
             Vec::new(),
         )),
     ] {

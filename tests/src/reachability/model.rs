@@ -494,7 +494,7 @@ impl Config {
             .flat_map(|other| other.addresses.clone())
             .collect();
         let is_excepted = |ip| egress.rules().any(|rule| rule.excepts(ip, port));
-        let is_shut_out = |ip: &Ipv4Addr| match egress.decide(self.end(sender.host, *ip), port) {
+        let is_excluded = |ip: &Ipv4Addr| match egress.decide(self.end(sender.host, *ip), port) {
             Decision::Allowed => false,
             Decision::Isolated => needs_rule && is_excepted(*ip),
             Decision::Denied => true,
@@ -521,7 +521,7 @@ impl Config {
             .promised_if(is_listening)
             .only_if(passes(egress.decide(self.end(sender.host, address), port)))
             .only_if(passes(ingress.decide(self.end(target.host, source), port)))
-            .only_if(!attached.iter().any(is_shut_out))
+            .only_if(!attached.iter().any(is_excluded))
             .only_if(is_neighbour || address.is_multicast())
             .promised_if(
                 is_neighbour

@@ -18,7 +18,7 @@ use weave_policy::document::Document;
 use weave_policy::explain::ConnectionProbe;
 use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Workload;
-use weave_policy::world::{AddressHolder, LocalPort, World};
+use weave_policy::world::{AddressOwner, LocalPort, World};
 use weave_tests::lab::Plan;
 use weave_tests::policy::only_between;
 use weave_tests::{engine, process};
@@ -49,11 +49,11 @@ impl LoadedPrograms {
 
         for (ifindex, (name, pod)) in (100..).zip(&state.pods) {
             let workload = Arc::new(Workload::of_container(name, pod.labels.clone()).unwrap());
-            let holder = AddressHolder {
+            let holder = AddressOwner {
                 workload,
                 instance: weave_mesh::reconcile::hash(name.as_bytes()),
             };
-            world.set_holder(&pod.addresses, Some(&holder));
+            world.set_owner(&pod.addresses, Some(&holder));
             world.ports.insert(
                 ifindex,
                 LocalPort {
@@ -78,7 +78,7 @@ impl LoadedPrograms {
         for step in cases::steps(file, "") {
             let world = self.enforce(&step.state)?;
             let mut sides = BTreeMap::new();
-            for (ip, AddressHolder { workload, .. }) in &world.holders {
+            for (ip, AddressOwner { workload, .. }) in &world.owners {
                 let ifindex = world.port_of(*ip).unwrap();
                 let rules =
                     Direction::BOTH.map(|direction| RuleSet::new(&world, workload, direction));

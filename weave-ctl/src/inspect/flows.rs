@@ -249,7 +249,7 @@ pub(crate) struct SuggestArgs {
 
 /// Returns the container that has the address of a socket, and the port.
 fn server_at<'a>(view: &'a ClusterView, address: &SocketAddr) -> Option<(&'a End, u16)> {
-    Some((&view.holder(address.ip())?.end, address.port()))
+    Some((&view.owner(address.ip())?.end, address.port()))
 }
 
 /// Returns whether a flow shows that a client other than a container has used this port of a

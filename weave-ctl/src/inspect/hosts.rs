@@ -73,22 +73,22 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     let cluster = report.cluster.unwrap_or_default();
     match &cluster.lease {
         Some(LeaseStatus {
-            lessor,
+            lease_server,
             seconds_left: 0,
             ..
         }) => {
             note(&format!(
-                "WARNING: this host has no lease from {lessor}, so its containers are disconnected."
+                "WARNING: this host has no lease from {lease_server}, so its containers are disconnected."
             ));
         }
         Some(LeaseStatus {
-            lessor,
+            lease_server,
             seconds_left,
             ..
         }) => {
             let left = units::duration(*seconds_left);
             progress(&format!(
-                "This host's lease from {lessor} lasts {left} without a renewal."
+                "This host's lease from {lease_server} lasts {left} without a renewal."
             ));
         }
         None => {}
@@ -97,7 +97,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     for warning in &cluster.warnings {
         note(&format!("WARNING: {warning}"));
     }
-    if let Some(why) = cluster.shut_out {
+    if let Some(why) = cluster.exclusion {
         bail!("ERROR: {why}");
     }
 

@@ -166,7 +166,7 @@ impl World<Daemon> {
     /// Returns the name of the container that has an address according to the rules in a host's
     /// kernel.
     #[must_use]
-    pub fn enforced_holder(&self, node: usize, addr: Address) -> Option<&str> {
+    pub fn enforced_owner(&self, node: usize, addr: Address) -> Option<&str> {
         let world = self.nodes[node].containers.enforced.as_ref()?;
         Some(&world.workload(Ipv4Addr::from(addr).into())?.name)
     }

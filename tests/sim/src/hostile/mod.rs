@@ -15,7 +15,7 @@ use weave_mesh::message::MeshMessage;
 use weave_networks::NetworkRequest;
 use weave_node::TrustRequest;
 use weave_types::address::{Address, Cidr};
-use weave_types::network::{NetworkHolder, NetworkSpec, NetworkStanding};
+use weave_types::network::{NetworkReference, NetworkSpec, NetworkStanding};
 
 use crate::daemon::DOMAIN;
 use crate::ephemeral::key;
@@ -165,7 +165,11 @@ impl HostileRun {
         let creator = hostile % (HOSTS - 1) + 1;
         run.world.send_request(
             creator,
-            ClientRequest::Network(NetworkRequest::Hold(spec, NetworkHolder::User, Vec::new())),
+            ClientRequest::Network(NetworkRequest::Acquire(
+                spec,
+                NetworkReference::User,
+                Vec::new(),
+            )),
         );
         run.world.run(20);
 
@@ -270,7 +274,7 @@ impl HostileRun {
                 ));
             }
 
-            let holder = self.world.enforced_holder(host, *address);
+            let holder = self.world.enforced_owner(host, *address);
             if holder != Some(id) {
                 return Err(format!("{id} has the rights of {holder:?}"));
             }
@@ -387,7 +391,7 @@ impl HostileRun {
                 (
                     "its labels",
                     labelled.any(|(_, address)| {
-                        self.world.enforced_holder(host, *address) == Some("lasting")
+                        self.world.enforced_owner(host, *address) == Some("lasting")
                     }),
                 ),
                 (

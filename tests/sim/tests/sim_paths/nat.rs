@@ -21,7 +21,7 @@ fn each_pair_of_routers_gets_its_best_path_without_loss() {
         let mut net = PingNetwork::behind(seed, 3, nats);
         net.start();
         net.always("no loss", 10, |echo| echo.is_some());
-        net.hold(if is_relayed { RELAY } else { NAT_T }, 40);
+        net.assert_path(if is_relayed { RELAY } else { NAT_T }, 40);
     }
 }
 
@@ -32,7 +32,7 @@ fn a_punched_pair_uses_native_esp_if_its_routers_pass_it() {
     net.world.underlay.router(B).passes_esp = true;
     net.start();
     net.reach(ESP, 10);
-    net.hold(ESP, 30);
+    net.assert_path(ESP, 30);
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn an_idle_pair_keeps_short_lived_mappings() {
         }
         for _ in 0..3 {
             net.world.run(310);
-            net.hold(path, 1);
+            net.assert_path(path, 1);
         }
     }
 }
@@ -79,7 +79,7 @@ fn traffic_returns_within_two_seconds_of_a_restart_behind_nat() {
             net.always("no loss from 2 s after the restart", 45, |echo| {
                 echo.is_some()
             });
-            net.hold(path, 1);
+            net.assert_path(path, 1);
         }
     }
 }
@@ -91,10 +91,10 @@ fn a_restart_loses_nothing_on_esp() {
         net.interval = Duration::from_millis(20);
         for node in [A, B, HUB] {
             net.world.kill(node);
-            net.hold(path, 1);
+            net.assert_path(path, 1);
             net.launch(node);
             // Inherited next hops have expired by the end.
-            net.hold(path, 80);
+            net.assert_path(path, 80);
         }
     }
 }
@@ -109,7 +109,7 @@ fn a_public_host_follows_a_new_nat_port() {
     net.world.underlay.router(A).rebind();
     net.recover(4);
     net.reach(NAT_T, 10);
-    net.hold(NAT_T, 30);
+    net.assert_path(NAT_T, 30);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_punched_pair_follows_a_new_nat_port() {
             net.world.underlay.router(node).rebind();
             net.recover(10);
             net.reach(path, 60);
-            net.hold(path, 60);
+            net.assert_path(path, 60);
         }
     }
 }
@@ -133,7 +133,7 @@ fn outlive_the_hub(mut net: PingNetwork, path: FramePath) {
 
     net.note("the hub dies");
     net.world.power_off(HUB);
-    net.hold(path, 150);
+    net.assert_path(path, 150);
 
     for rebooted in [&[A][..], &[B], &[A, B]] {
         for node in rebooted {
@@ -147,7 +147,7 @@ fn outlive_the_hub(mut net: PingNetwork, path: FramePath) {
         net.reach(path, 60);
         // If both ends have dialled, one connection replaces the other.
         net.send(1);
-        net.hold(path, 30);
+        net.assert_path(path, 30);
         net.world
             .run_until("a mesh without the hub", 10, |world| world.full_mesh());
     }

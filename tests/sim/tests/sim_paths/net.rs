@@ -187,7 +187,7 @@ impl PingNetwork {
     }
 
     /// Requires that all pings take a path in both directions.
-    pub fn hold(&mut self, path: FramePath, seconds: u64) {
+    pub fn assert_path(&mut self, path: FramePath, seconds: u64) {
         self.always(&format!("only {path:?}"), seconds, |echo| {
             echo.is_some_and(|echo| echo.paths == [path; 2])
         });

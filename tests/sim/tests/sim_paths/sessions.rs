@@ -69,7 +69,7 @@ fn keys_are_renewed_on_every_transport_without_loss() {
         net.interval = Duration::from_millis(10);
         for _ in 0..2 {
             let old = net.world.sessions(A, B);
-            net.hold(path, 70);
+            net.assert_path(path, 70);
             if net.world.sessions(A, B).iter().any(|id| old.contains(id)) {
                 net.fail(&format!("one of {old:?} is still there"));
             }
@@ -85,7 +85,7 @@ fn the_key_of_a_replaced_session_is_dropped() {
 
         net.world.flush_tunnels(flushed);
         net.reach(ESP, 3);
-        net.hold(ESP, 20);
+        net.assert_path(ESP, 20);
 
         for node in [A, B] {
             let sessions = net.world.sessions(node, A + B - node);
@@ -123,7 +123,7 @@ fn a_session_returns_after_each_restart_despite_faulty_gossip() {
 #[test]
 fn hosts_without_discovery_send_each_other_no_probes() {
     let mut net = line(0);
-    net.hold(RELAY, 60);
+    net.assert_path(RELAY, 60);
     for (from, to) in [(A, B), (B, A)] {
         let address = net.world.underlay.target(from, to);
         if net.world.probes(from, to, |ip, _| ip == address).messages > 0 {
@@ -147,7 +147,7 @@ fn traffic_opens_a_path_beyond_the_connection_limit() {
     }
 
     net.always("no loss", 5, |echo| echo.is_some());
-    net.hold(NAT_T, 60);
+    net.assert_path(NAT_T, 60);
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn relays_decrypt_only_while_an_older_host_is_there() {
     net.world.nodes[3].is_weave_net = true;
     net.world.launch(3, &[B]);
     wait_session(&mut net, None);
-    net.hold(RELAY, 60);
+    net.assert_path(RELAY, 60);
     assert!(net.world.shares_session(A, B).is_none() && net.world.shares_session(A, 3).is_none());
 
     net.world.crash(3);
@@ -224,5 +224,5 @@ fn a_member_cannot_aim_many_probes_at_an_address() {
         ));
     }
 
-    net.hold(RELAY, 5);
+    net.assert_path(RELAY, 5);
 }

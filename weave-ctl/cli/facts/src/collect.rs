@@ -19,7 +19,7 @@ use weave_daemon::store::{self, Store, StoreError};
 use weave_dns_server::server::PORT;
 use weave_doctor::HostFacts;
 use weave_doctor::facts::{
-    AddressHolderFacts, BridgeFacts, ControlResponse, CutOff, DataFileState, DiskSpace,
+    AddressOwnerFacts, BridgeFacts, ControlResponse, CutOff, DataFileState, DiskSpace,
     FailedAttempt, PortRules, PortUser, RouteOverlap,
 };
 use weave_endpoints::{Record, Runtime};
@@ -99,7 +99,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
 
         if report.is_some() && root {
             let records = container::all_records(&env.client(), TIMEOUT).await;
-            facts.holders = holders(&records);
+            facts.owners = owners(&records);
             facts.failed_attempts = failed_attempts(&records).await;
             facts.cut_off = cut_off(records).await;
         }
@@ -419,17 +419,17 @@ async fn silent_neighbours(record: &Record) -> Option<Vec<SilentNeighbour>> {
         .ok()
 }
 
-fn holders(records: &[Record]) -> BTreeMap<IpAddr, AddressHolderFacts> {
-    let mut holders = BTreeMap::new();
+fn owners(records: &[Record]) -> BTreeMap<IpAddr, AddressOwnerFacts> {
+    let mut owners = BTreeMap::new();
     for record in records
         .iter()
         .filter(|record| !record.container.name.is_empty())
     {
-        let holder = AddressHolderFacts {
+        let holder = AddressOwnerFacts {
             name: record.container.name.clone(),
             needs_restart: record.runtime == Runtime::Plugin,
         };
-        holders.extend(
+        owners.extend(
             record
                 .networks()
                 .iter()
@@ -437,7 +437,7 @@ fn holders(records: &[Record]) -> BTreeMap<IpAddr, AddressHolderFacts> {
         );
     }
 
-    holders
+    owners
 }
 
 /// Returns the BPF programs that a port of the bridge should have.

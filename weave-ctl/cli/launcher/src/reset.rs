@@ -81,10 +81,10 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
     let is_on_hold = report.restore().is_some();
 
     // The addresses of a clone belong to its original.
-    let is_shut_out = report
+    let is_excluded = report
         .cluster
-        .is_some_and(|cluster| cluster.shut_out.is_some());
-    let remains = if is_shut_out {
+        .is_some_and(|cluster| cluster.exclusion.is_some());
+    let remains = if is_excluded {
         ClusterLeftovers::Nothing
     } else if running {
         ClusterLeftovers::Key
@@ -95,12 +95,12 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
         note(&line);
     }
 
-    if is_on_hold && !is_shut_out {
+    if is_on_hold && !is_excluded {
         note(
             "WARNING: a restored host that is on hold hands no addresses over. If it will not return, run 'weave rmpeer' for it on another one",
         );
     } else if running
-        && !is_shut_out
+        && !is_excluded
         && let Some(why) = hand_over(&env.client()).await
     {
         note(&format!(

@@ -136,10 +136,10 @@ impl Allocator {
         donors.sort_by_key(|donor| !(is_new && self.is_admin(*donor)));
 
         // Free counts are estimates, so after a tick all donors have their chance.
-        let lessor = self
-            .lessor()
-            .filter(|lessor| is_new && self.donor(out, subnet, count) == Some(*lessor));
-        let mut donors = lessor
+        let lease_server = self
+            .lease_server()
+            .filter(|lease_server| is_new && self.donor(out, subnet, count) == Some(*lease_server));
+        let mut donors = lease_server
             .into_iter()
             .chain(donors)
             .filter(|donor| !self.blocks.refused.contains(&(*donor, subnet)));
@@ -167,8 +167,8 @@ impl Allocator {
     }
 
     /// Returns a reachable, permanent weave host with a range in the subnet that has at least
-    /// `least` free addresses: this host's lessor, to which blocks return, or else the admin or
-    /// other host with the most.
+    /// `least` free addresses: this host's lease server, to which blocks return, or else the admin
+    /// or other host with the most.
     fn donor(&self, out: &dyn ChannelContext, subnet: Cidr, least: u32) -> Option<PeerName> {
         let all = self.ring.range;
         let range = span(
@@ -179,13 +179,17 @@ impl Allocator {
             return None;
         }
 
-        let lessor = self.lessor();
+        let lease_server = self.lease_server();
         self.ring
             .within(range)
             .map(|(part, entry)| (entry.free.min(part.size()), entry))
             .filter(|(free, entry)| *free >= least && self.is_partner(out, entry))
             .max_by_key(|(free, entry)| {
-                (Some(entry.peer) == lessor, self.is_admin(entry.peer), *free)
+                (
+                    Some(entry.peer) == lease_server,
+                    self.is_admin(entry.peer),
+                    *free,
+                )
             })
             .map(|(_, entry)| entry.peer)
     }
@@ -194,7 +198,7 @@ impl Allocator {
     /// waits.
     fn is_partner(&self, out: &dyn ChannelContext, entry: &AddressRingEntry) -> bool {
         entry.peer != self.config.name
-            && entry.lessor.is_none()
+            && entry.lease_server.is_none()
             && out.is_known(entry.peer)
             && !out.is_weave_net(entry.peer)
             && !self.in_conflict(entry.peer)
@@ -376,9 +380,9 @@ impl Allocator {
         }
 
         let is_returned = block.size() <= MAX_BLOCK && !self.is_admin(self.config.name);
-        match self.lessor() {
+        match self.lease_server() {
             None if is_returned => self.reachable_admin(out),
-            lessor => lessor,
+            lease_server => lease_server,
         }
     }
 

@@ -266,9 +266,9 @@ impl Allocator {
             return;
         }
 
-        // An ephemeral host gives space only to its lessor. The requester then sees the new owner,
-        // and asks there.
-        let receiver = self.lessor().unwrap_or(from);
+        // An ephemeral host gives space only to its lease server. The requester then sees the new
+        // owner, and asks there.
+        let receiver = self.lease_server().unwrap_or(from);
         match self
             .donate_to(out, from, range, count)
             .filter(|chunk| self.grant(out, *chunk, receiver))

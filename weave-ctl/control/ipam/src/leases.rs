@@ -1,11 +1,11 @@
 //! Address space of ephemeral hosts (control.md 1.22). It is leased from the admin that has
-//! admitted the host, its *lessor*.
+//! admitted the host, its *lease server*.
 //!
 //! # Invariants
-//! - Each entry of an ephemeral host names the lessor, who therefore recognises it after the host
-//!   has been forgotten.
-//! - An ephemeral host gives space to nobody but its lessor, so a takeover by the lessor takes
-//!   nothing from a third host.
+//! - Each entry of an ephemeral host names the lease server, who therefore recognises it after the
+//!   host has been forgotten.
+//! - An ephemeral host gives space to nobody but its lease server, so a takeover by the lease
+//!   server takes nothing from a third host.
 //! - An ephemeral host without a lease allocates nothing.
 
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ impl Allocator {
         self.members().is_none_or(|members| members.is_listed(peer))
     }
 
-    pub(super) fn lessor_of(&self, peer: PeerName) -> Option<PeerName> {
+    pub(super) fn lease_server_of(&self, peer: PeerName) -> Option<PeerName> {
         let members = self.members()?;
         // A revoked host must not go on without a lease.
         let own = if peer == self.config.name {
@@ -39,17 +39,22 @@ impl Allocator {
         } else {
             None
         };
-        Some(members.roster().lessor_of(own.or(members.get(peer))?)?.name)
+        Some(
+            members
+                .roster()
+                .lease_server_of(own.or(members.get(peer))?)?
+                .name,
+        )
     }
 
-    pub(super) fn lessor(&self) -> Option<PeerName> {
-        self.lessor_of(self.config.name)
+    pub(super) fn lease_server(&self) -> Option<PeerName> {
+        self.lease_server_of(self.config.name)
     }
 
     /// Returns whether this host is ephemeral.
     #[must_use]
     pub fn is_ephemeral(&self) -> bool {
-        self.lessor().is_some()
+        self.lease_server().is_some()
     }
 
     /// Returns whether allocation is paused, because this host's space may be taken over.
@@ -73,7 +78,7 @@ impl Allocator {
             .ring
             .entries
             .iter()
-            .filter(|entry| entry.lessor == Some(us));
+            .filter(|entry| entry.lease_server == Some(us));
         let expired: BTreeSet<_> = leased
             .map(|entry| entry.peer)
             .filter(|peer| !self.knows_terms_of(*peer))

@@ -135,7 +135,7 @@ impl Ring {
             peer: self.peer,
             version: new.version.wrapping_add(1),
             free: 0,
-            lessor: None,
+            lease_server: None,
             ..*new
         }
     }

@@ -379,7 +379,7 @@ fn decode_entry(value: &GobValue<'_>) -> Result<AddressRingEntry, MessageError> 
         peer: decode_peer(value)?,
         version: uint32(value, "Version")?,
         free: uint32(value, "Free")?,
-        lessor: None,
+        lease_server: None,
     })
 }
 
@@ -438,7 +438,7 @@ mod tests {
             peer,
             version: 0,
             free: 524_288,
-            lessor: None,
+            lease_server: None,
         };
         let other = peer(0x8a3e_3e3e_3e3e);
         let ring = Ring {

@@ -62,7 +62,7 @@ fn a_peer_that_claims_all_ranges_gets_none() {
             peer: peer(LIAR),
             version,
             free: 0,
-            lessor: None,
+            lease_server: None,
         };
         let ring = Ring {
             peer: peer(LIAR),
@@ -142,7 +142,7 @@ fn wrong_ring(net: &AllocatorNetwork, rng: &mut SmallRng) -> Ring {
             ring.entries.insert(
                 at,
                 AddressRingEntry {
-                    lessor: None,
+                    lease_server: None,
                     token,
                     peer,
                     version,

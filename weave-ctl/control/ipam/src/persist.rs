@@ -286,7 +286,7 @@ mod tests {
                         peer: name(peer),
                         version,
                         free: 0,
-                        lessor: None,
+                        lease_server: None,
                     })
                     .collect();
                 let record = |n: u64, addr| OwnedRecord {

@@ -35,8 +35,8 @@ pub struct AddressRingEntry {
     /// Number of free addresses, as reported by the owner.
     pub free: u32,
     /// Admin that takes the addresses over when the lease of their ephemeral owner has ended.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lessor: Option<PeerName>,
+    #[serde(rename = "lessor", default, skip_serializing_if = "Option::is_none")]
+    pub lease_server: Option<PeerName>,
 }
 
 /// One peer's copy of the replicated ring.
@@ -438,7 +438,7 @@ impl Ring {
 }
 
 impl AddressRingEntry {
-    /// Returns an entry as Weave Net has them, without a lessor.
+    /// Returns an entry as Weave Net has them, without a lease server.
     #[must_use]
     pub fn new(token: Address, peer: PeerName, version: u32, free: u32) -> Self {
         Self {
@@ -446,7 +446,7 @@ impl AddressRingEntry {
             peer,
             version,
             free,
-            lessor: None,
+            lease_server: None,
         }
     }
 

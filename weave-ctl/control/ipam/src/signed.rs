@@ -115,7 +115,7 @@ impl Allocator {
                 range,
                 owner: entry.peer,
                 version: 0,
-                lessor: entry.lessor,
+                lease_server: entry.lease_server,
             })
     }
 
@@ -207,7 +207,7 @@ impl Allocator {
             range,
             owner,
             version,
-            lessor,
+            lease_server,
         } = *assignment;
         let free = self
             .delegations
@@ -217,7 +217,7 @@ impl Allocator {
             .fold(range.size(), |free, (_, count)| free.saturating_sub(*count));
 
         AddressRingEntry {
-            lessor,
+            lease_server,
             ..AddressRingEntry::new(range.start, owner, version as u32, free)
         }
     }
@@ -248,7 +248,7 @@ impl Allocator {
                 range: part.range,
                 owner: to,
                 version: part.version.saturating_add(step),
-                lessor: self.lessor_of(to),
+                lease_server: self.lease_server_of(to),
             })
             .collect();
         let Some(line) = self.delegations.delegate(assignments) else {
@@ -369,7 +369,7 @@ impl Allocator {
                 range,
                 owner: self.config.name,
                 version: 0,
-                lessor: None,
+                lease_server: None,
             }));
         }
 

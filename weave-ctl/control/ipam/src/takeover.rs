@@ -127,7 +127,7 @@ impl Allocator {
     fn successor(&self, out: &dyn ChannelContext) -> Option<PeerName> {
         let us = self.config.name;
         if self.is_ephemeral() {
-            return self.lessor();
+            return self.lease_server();
         }
 
         let named = self

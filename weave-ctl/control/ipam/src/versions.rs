@@ -238,7 +238,7 @@ fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
             peer: *owner.ok_or(WireError::OutOfRange("owner"))?,
             version: read_u32(&mut input)?,
             free: read_u32(&mut input)?,
-            lessor: None,
+            lease_server: None,
         });
     }
 

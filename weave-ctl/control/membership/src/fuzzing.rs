@@ -4,7 +4,7 @@ use weave_types::name::PeerName;
 
 use crate::roster::setting::ClusterSetting;
 use crate::roster::token::JoinToken;
-use crate::roster::{Applicant, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose};
+use crate::roster::{Applicant, Digest, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose};
 
 /// Returns the recovery key of [`roster`], and three hosts.
 fn keys() -> [SecretKey; 4] {
@@ -58,7 +58,7 @@ pub fn roster(data: &[u8]) {
 #[must_use]
 pub fn roster_inputs() -> Vec<Vec<u8>> {
     let [_, first, second, _] = keys().map(|key| key.public());
-    let keeps = [first].into();
+    let keeps = [Digest::from_bytes(*first.as_bytes())].into();
     let hash = first.fingerprint();
     let statements = [
         (
@@ -86,7 +86,7 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
     let token = JoinToken {
         cluster: hash,
         issuer: hash,
-        secret: hash,
+        secret: Hex(*hash.as_bytes()),
         addresses: vec!["host1:6783".to_owned()],
         settings: vec![ClusterSetting::Port(7000), ClusterSetting::Range(None)],
     };

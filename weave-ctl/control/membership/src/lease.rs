@@ -1,9 +1,9 @@
 //! Leases of ephemeral hosts (wire.md 13.7). The admin that has admitted such a host is its
-//! *lessor*.
+//! *lease server*.
 //!
 //! # Invariants
 //! - A lease is counted from the time at which the host has asked, and the absence from the time at
-//!   which the lessor has answered. The lease is also shorter, so it ends first, without any
+//!   which the lease server has answered. The lease is also shorter, so it ends first, without any
 //!   comparison of clocks.
 //! - A host that has asked to leave accepts no further lease.
 
@@ -33,14 +33,14 @@ pub struct LeaseRequestId {
     at: Duration,
 }
 
-/// Message between an ephemeral host and its lessor. The sender signs it.
+/// Message between an ephemeral host and its lease server. The sender signs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
 pub enum LeaseMessage {
     /// Asks for a lease.
     Renew { asked: LeaseRequestId },
     /// Grants it. `ticket` is valid until the next grant; `space` is a hash of the addresses that
-    /// the host owns; `None` if the lessor allocates no addresses.
+    /// the host owns; `None` if the lease server allocates no addresses.
     Grant {
         asked: LeaseRequestId,
         ticket: u64,
@@ -86,14 +86,14 @@ impl Lessee {
         self.until
     }
 
-    /// Ends the lease for good. The lessor is told so in answer to its next grant.
+    /// Ends the lease for good. The lease server is told so in answer to its next grant.
     pub fn leave(&mut self) {
         self.is_leaving = true;
         self.until = Duration::ZERO;
         self.next_request = Duration::ZERO;
     }
 
-    /// Sends a request if one is due. `send` returns whether a route leads to the lessor.
+    /// Sends a request if one is due. `send` returns whether a route leads to the lease server.
     pub fn renew(&mut self, now: Duration, send: impl FnOnce(LeaseMessage) -> bool) {
         let asked = LeaseRequestId {
             run: self.run,
@@ -130,7 +130,8 @@ impl Lessee {
             return Some(LeaseMessage::Leave { ticket });
         }
 
-        // After a gap, the lessor may have taken addresses that this host still counts as its own.
+        // After a gap, the lease server may have taken addresses that this host still counts as its
+        // own.
         if now < self.until || agrees {
             self.until = self.until.max(asked.at + absence - absence / 10);
             self.next_request = asked.at + MAX_RENEWAL_INTERVAL.min(absence / 6);
@@ -143,9 +144,9 @@ impl Lessee {
 /// State of an admin: the time at which it has last granted each host a lease, with the ticket;
 /// `None` once the host has left.
 #[derive(Debug, Default)]
-pub struct Lessor(BTreeMap<PublicKey, Option<(Now, u64)>>);
+pub struct LeaseServer(BTreeMap<PublicKey, Option<(Now, u64)>>);
 
-impl Lessor {
+impl LeaseServer {
     /// Handles a message of a host that this admin has admitted, and returns the answer. `ticket`
     /// is a random number.
     pub fn on_message(
@@ -201,9 +202,8 @@ impl Lessor {
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests {
     use super::*;
-    use crate::roster::Hex;
 
-    const HOST: PublicKey = Hex([1; 32]);
+    const HOST: PublicKey = PublicKey::from_bytes([1; 32]);
     const ABSENCE: Duration = Duration::from_secs(100);
 
     fn at(seconds: u64) -> Duration {
@@ -213,13 +213,13 @@ mod tests {
     /// Asks at this time, and returns the grant with this ticket.
     fn grant(
         lessee: &mut Lessee,
-        lessor: &mut Lessor,
+        lease_server: &mut LeaseServer,
         now: u64,
         ticket: u64,
     ) -> (LeaseRequestId, u64) {
         let mut answer = None;
         lessee.renew(at(now), |request| {
-            answer = lessor.on_message(at(now), HOST, request, (ticket, None));
+            answer = lease_server.on_message(at(now), HOST, request, (ticket, None));
             true
         });
         match answer {
@@ -228,41 +228,44 @@ mod tests {
         }
     }
 
-    fn is_expired(lessor: &mut Lessor, now: u64) -> bool {
-        !lessor
+    fn is_expired(lease_server: &mut LeaseServer, now: u64) -> bool {
+        !lease_server
             .expired(at(now), [(HOST, ABSENCE)].into_iter())
             .is_empty()
     }
 
     #[test]
     fn a_late_grant_does_not_outlast_the_absence() {
-        let (lessee, lessor) = (&mut Lessee::new(1), &mut Lessor::default());
-        let late = grant(lessee, lessor, 10, 5);
+        let (lessee, lease_server) = (&mut Lessee::new(1), &mut LeaseServer::default());
+        let late = grant(lessee, lease_server, 10, 5);
         lessee.on_grant(at(80), late, ABSENCE, false);
         assert_eq!(lessee.until(), at(0), "the rings differ");
         lessee.on_grant(at(80), late, ABSENCE, true);
         assert_eq!(lessee.until(), at(100));
-        assert!(!is_expired(lessor, 109) && is_expired(lessor, 110));
-        let restarted = &mut Lessor::default();
+        assert!(!is_expired(lease_server, 109) && is_expired(lease_server, 110));
+        let restarted = &mut LeaseServer::default();
         assert!(!is_expired(restarted, 500) && !is_expired(restarted, 599));
     }
 
     #[test]
     fn messages_of_an_earlier_process_have_no_effect() {
-        let (lessee, lessor) = (&mut Lessee::new(1), &mut Lessor::default());
+        let (lessee, lease_server) = (&mut Lessee::new(1), &mut LeaseServer::default());
         lessee.leave();
-        let old = grant(lessee, lessor, 10, 5);
+        let old = grant(lessee, lease_server, 10, 5);
         let leave = lessee.on_grant(at(10), old, ABSENCE, true).unwrap();
         assert_eq!(lessee.until(), at(0));
         assert_eq!(
-            lessor.on_message(at(10), HOST, leave, (0, None)),
+            lease_server.on_message(at(10), HOST, leave, (0, None)),
             Some(LeaseMessage::Left)
         );
         let next = &mut Lessee::new(2);
         next.on_grant(at(11), old, ABSENCE, true);
         assert_eq!(next.until(), at(0));
-        grant(next, lessor, 12, 6);
-        assert_eq!(lessor.on_message(at(13), HOST, leave, (0, None)), None);
-        assert!(!is_expired(lessor, 14));
+        grant(next, lease_server, 12, 6);
+        assert_eq!(
+            lease_server.on_message(at(13), HOST, leave, (0, None)),
+            None
+        );
+        assert!(!is_expired(lease_server, 14));
     }
 }

@@ -101,7 +101,7 @@ impl MemberKeys for Members {
     }
 
     fn sign(&self, subject: SignedSubject, bytes: &[u8]) -> Signature {
-        Signature(self.credentials.key.sign_bytes(&message(subject, bytes)))
+        self.credentials.key.sign_bytes(&message(subject, bytes))
     }
 
     fn is_signed_by(
@@ -113,6 +113,6 @@ impl MemberKeys for Members {
     ) -> bool {
         let message = message(subject, bytes);
         let mut keys = self.keys.get(&peer).into_iter().flatten();
-        keys.any(|key| key.verifies(&message, &signature.0))
+        keys.any(|key| key.verifies(&message, signature))
     }
 }

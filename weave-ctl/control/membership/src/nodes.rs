@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use weave_types::address::IpNetwork;
 use weave_types::name::PeerName;
 
-use crate::roster::{Hex, PublicKey};
+use crate::roster::PublicKey;
 
 /// Feature of the handshake with which a node proves its key (wire.md 2.5).
 pub const FEATURE: &str = "NodeKey";
@@ -55,7 +55,7 @@ impl NodeList {
     pub fn has_name(&self, name: PeerName) -> bool {
         let [first, last] = [0, u8::MAX].map(|byte| NodeIdentity {
             name,
-            key: Hex([byte; 32]),
+            key: PublicKey::from_bytes([byte; 32]),
         });
         self.identities.range(first..=last).next().is_some()
     }

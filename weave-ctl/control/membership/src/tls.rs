@@ -122,7 +122,7 @@ impl TimeProvider for NoClock {
 
 fn certified_key(key: &SecretKey) -> Result<Arc<CertifiedKey>, Error> {
     let private = Zeroizing::new([PRIVATE_PREFIX, &Hex::from(key.clone()).0].concat());
-    let public = [PUBLIC_PREFIX, &key.public().0].concat();
+    let public = [PUBLIC_PREFIX, key.public().as_bytes()].concat();
     let signer = ring::sign::any_eddsa_type(&private.as_slice().into())?;
     Ok(Arc::new(CertifiedKey::new(vec![public.into()], signer)))
 }
@@ -169,5 +169,8 @@ pub fn peer_key(tls: &CommonState) -> Option<PublicKey> {
         return None;
     }
     let key = tls.peer_certificates()?.first()?;
-    key.strip_prefix(PUBLIC_PREFIX)?.try_into().ok().map(Hex)
+    key.strip_prefix(PUBLIC_PREFIX)?
+        .try_into()
+        .ok()
+        .map(PublicKey::from_bytes)
 }

@@ -24,7 +24,7 @@ use super::core::{CompletedHandshake, GARBAGE_DELAY, Mesh, MeshCall, MeshOutput}
 use super::gossip::{PendingGossip, TOPOLOGY};
 use super::handshake::Dialect;
 use super::message::MeshMessage;
-use super::name_claim::{ClusterStanding, NameHolder, PeerNameClaim};
+use super::name_claim::{ClusterStanding, NameClaimant, PeerNameClaim};
 use super::peers::MAX_PEERS;
 use super::queue::{QueueItem, QueueSlot, SendQueue};
 use super::reconcile::pending::DigestSize;
@@ -245,7 +245,7 @@ impl Mesh {
 
         let new = PeerNameClaim::from_features(theirs);
         let newcomer_yields = new.is_some_and(|new| new.yields_to(held.as_ref()));
-        let first = held.map(|claim| NameHolder {
+        let first = held.map(|claim| NameClaimant {
             yields: newcomer_yields,
             alive: old.contested_at.is_some_and(|at| old.last_received > at),
             name: theirs.name,
@@ -253,7 +253,7 @@ impl Mesh {
             address: Some(self.listen_address(old.remote_addr, old.outbound)),
             claim,
         });
-        let second = new.map(|claim| NameHolder {
+        let second = new.map(|claim| NameClaimant {
             yields: held.is_some_and(|held| held.yields_to(Some(&claim))),
             alive: true,
             name: theirs.name,

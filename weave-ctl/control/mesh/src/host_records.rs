@@ -61,7 +61,8 @@ pub fn encode(
     subject: SignedSubject,
     keys: Option<&dyn signing::MemberKeys>,
 ) -> String {
-    let mut line = serde_json::to_string(record).unwrap_or_default();
+    let mut line = serde_json::to_string(record)
+        .unwrap_or_else(|error| unreachable!("records have a JSON form: {error}"));
     let Some(keys) = keys else { return line };
 
     line.pop();

@@ -3,7 +3,7 @@
 use weave_types::name::PeerName;
 
 use super::gob::{Decoder, Encoder, GobError, GobType, put_bytes, put_uint};
-use super::name_claim::NameHolder;
+use super::name_claim::NameClaimant;
 
 /// Maximum size of a message body in both directions, in bytes (wire.md 2.6).
 pub const MAX_BODY: usize = 10 * 1024 * 1024;
@@ -63,7 +63,7 @@ pub enum MeshMessage {
     /// Tag 17, only between neighbours with the feature `Gossip`: see [`super::reconcile::wire`].
     Reconcile(Vec<u8>),
     /// Tag 16, only to peers with the feature `Instance`: another peer has the recipient's name.
-    NameTaken(Box<NameHolder>),
+    NameTaken(Box<NameClaimant>),
     /// Tag 18, not sent to Weave Net: proof of the sender's current password.
     Password(PasswordProof),
     /// Tag 19, not sent to Weave Net: proof of the sender's host key, on a connection that was made
@@ -120,7 +120,7 @@ impl MeshMessage {
             }),
             RECONCILE => Some(Self::Reconcile(payload.to_vec())),
             NAME_TAKEN => {
-                NameHolder::decode(payload)?.map(|holder| Self::NameTaken(Box::new(holder)))
+                NameClaimant::decode(payload)?.map(|holder| Self::NameTaken(Box::new(holder)))
             }
             PASSWORD => payload
                 .try_into()

@@ -149,7 +149,7 @@ impl PeerNameClaim {
 
 /// Another peer with the recipient's name, as reported in a message with tag 16.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NameHolder {
+pub struct NameClaimant {
     pub(crate) name: PeerName,
     pub(crate) nickname: String,
     /// Address of the other peer, as far as the sender knows it.
@@ -170,7 +170,7 @@ const NICKNAME: &str = "NickName";
 const ADDRESS: &str = "Address";
 const UID: &str = "UID";
 
-impl NameHolder {
+impl NameClaimant {
     /// Encodes as a gob map of strings; most keys are the same as in the features.
     #[must_use]
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -327,13 +327,13 @@ mod tests {
         fn holders_round_trip(name in 1..1_u64 << 48, nickname in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", claim in claims(), yields: bool, alive: bool,
                              address in prop::option::of(any::<([u8; 4], u16)>())) {
             let name = PeerName::from_u64(name).unwrap();
-            let holder = NameHolder { name, nickname, address: address.map(SocketAddr::from), claim, yields, alive };
-            prop_assert_eq!(NameHolder::decode(&holder.encode()).unwrap(), Some(holder));
+            let holder = NameClaimant { name, nickname, address: address.map(SocketAddr::from), claim, yields, alive };
+            prop_assert_eq!(NameClaimant::decode(&holder.encode()).unwrap(), Some(holder));
         }
 
         #[test]
         fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = NameHolder::decode(&bytes);
+            let _ = NameClaimant::decode(&bytes);
         }
     }
 }

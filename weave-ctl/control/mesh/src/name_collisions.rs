@@ -40,7 +40,7 @@ use std::time::Duration;
 use weave_types::Now;
 
 use super::core::{CompletedHandshake, Mesh, MeshOutput};
-use super::name_claim::{ClusterStanding, NameHolder, NameStake, PeerNameClaim};
+use super::name_claim::{ClusterStanding, NameClaimant, NameStake, PeerNameClaim};
 
 /// Time for which a collision is reported after its latest detection.
 pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(600);
@@ -244,7 +244,7 @@ impl Mesh {
 
     /// Handles a neighbour's report that another peer has the local peer's name. The report also
     /// says which of the two must yield.
-    pub(super) fn on_collision_report(&mut self, now: Now, holder: NameHolder) {
+    pub(super) fn on_collision_report(&mut self, now: Now, holder: NameClaimant) {
         if holder.name != self.config.name || holder.claim.uid == self.config.uid {
             return;
         }

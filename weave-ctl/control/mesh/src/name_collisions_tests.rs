@@ -315,7 +315,7 @@ fn unrelated_reports_are_ignored() {
     let ours = claim(NameStake::Nothing, 5, 1, 21);
     let mut mesh = mesh(SHARED, ours);
     let holder = |name: u64, claim| {
-        MeshMessage::NameTaken(Box::new(NameHolder {
+        MeshMessage::NameTaken(Box::new(NameClaimant {
             name: PeerName::from_u64(name).unwrap(),
             nickname: String::new(),
             address: None,

@@ -26,9 +26,9 @@ impl<'de> Deserialize<'de> for Signature {
         let text = String::deserialize(deserializer)?;
         let bytes = data_encoding::HEXLOWER
             .decode(text.as_bytes())
-            .unwrap_or_default()
-            .try_into()
-            .map_err(|_| serde::de::Error::custom("not a signature"))?;
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok())
+            .ok_or_else(|| serde::de::Error::custom("not a signature"))?;
         Ok(Self(bytes))
     }
 }

@@ -10,7 +10,7 @@ use weave_mesh::records::ChannelLimits;
 use weave_mesh::signing::SignedSubject;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
-use weave_types::network::{Network, NetworkHolder, NetworkName};
+use weave_types::network::{Network, NetworkName, NetworkReference};
 
 use crate::arbiter::ProposalVerdict;
 
@@ -61,7 +61,7 @@ pub(crate) struct NetworkDefinition {
 pub(crate) struct HostNetworkUse {
     #[serde(flatten)]
     pub(crate) definition: NetworkDefinition,
-    pub(crate) holders: BTreeSet<NetworkHolder>,
+    pub(crate) holders: BTreeSet<NetworkReference>,
 }
 
 /// Unicast between two hosts. It may be lost, so the sender repeats a request until it has an
@@ -73,7 +73,7 @@ pub(crate) enum NetworkMessage {
     Propose(Network),
     /// Answers a proposal.
     Decide(Network, ProposalVerdict),
-    /// Ends the [`NetworkHolder::User`] of a network.
+    /// Ends the [`NetworkReference::User`] of a network.
     Remove(NetworkName),
 }
 

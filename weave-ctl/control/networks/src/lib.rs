@@ -24,7 +24,6 @@
 mod arbiter;
 mod channel;
 mod error;
-mod holds;
 mod limits;
 mod pool;
 mod quota;
@@ -32,6 +31,7 @@ mod registry;
 mod requests;
 mod reserve;
 mod table;
+mod uses;
 
 pub use channel::CHANNEL;
 pub use error::{NetworkError, check_allocation, check_claim};

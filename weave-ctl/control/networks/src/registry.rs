@@ -21,7 +21,7 @@ use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 use weave_types::network::{
-    self, MAX_NETWORKS, Network, NetworkEntry, NetworkHolder, NetworkName, NetworkSpec,
+    self, MAX_NETWORKS, Network, NetworkEntry, NetworkName, NetworkReference, NetworkSpec,
     NetworkStanding, Networks,
 };
 
@@ -29,10 +29,10 @@ use crate::arbiter::Arbiter;
 use crate::channel::{
     NetworkDefinition, NetworkMessage, NetworkRecords, NetworkUsage, UsageRecord,
 };
-use crate::holds::NetworkHolds;
 use crate::limits::MemberLimits;
 use crate::pool::{SubnetPool, SubnetUnion, is_subnet};
 use crate::requests::{Answer, NetworkRequest, NetworkRequests, RETRY_INTERVAL};
+use crate::uses::NetworkUses;
 use crate::{NetworkError, reserve, table};
 
 /// Time after a change of the topology in which no network is created, because its record may be on
@@ -190,7 +190,7 @@ impl RegistryView<'_> {
 pub struct NetworkRegistry {
     config: Config,
     records: NetworkRecords,
-    holds: NetworkHolds,
+    uses: NetworkUses,
     requests: NetworkRequests,
     arbiter: Arbiter,
     /// `None` without host keys.
@@ -210,7 +210,7 @@ impl NetworkRegistry {
     pub fn new(now: Now, config: Config, saved: &[String]) -> Self {
         let records = NetworkRecords::new(config.name, config.nickname.clone(), saved);
         let mut registry = Self {
-            holds: NetworkHolds::new(&records.hosts.own().uses),
+            uses: NetworkUses::new(&records.hosts.own().uses),
             records,
             config,
             requests: NetworkRequests::default(),
@@ -273,7 +273,7 @@ impl NetworkRegistry {
         id: RequestId,
         request: NetworkRequest,
     ) -> Result<(), NetworkError> {
-        if let NetworkRequest::Hold(NetworkSpec { name, .. }, ..) = &request
+        if let NetworkRequest::Acquire(NetworkSpec { name, .. }, ..) = &request
             && let Some(limits) = &self.limits
         {
             limits.check_scope(self.config.name, name)?;
@@ -364,7 +364,7 @@ impl NetworkRegistry {
         }
 
         let retry_at = self.has_requests().then_some(now + RETRY_INTERVAL);
-        self.poll_at = retry_at.into_iter().chain(self.holds.next_deadline()).min();
+        self.poll_at = retry_at.into_iter().chain(self.uses.next_deadline()).min();
         let view = self.view(now, allocator);
         reserve::needs(out, &view, allocator)
     }
@@ -395,8 +395,8 @@ impl NetworkRegistry {
             {
                 // A network that this host knows itself takes precedence.
                 let _ = self
-                    .holds
-                    .hold(now, used.definition, &NetworkHolder::Addresses);
+                    .uses
+                    .acquire(now, used.definition, &NetworkReference::Addresses);
             }
         }
     }
@@ -415,13 +415,13 @@ impl NetworkRegistry {
                         .on_verdict(out.now(), from, &network, &verdict)
                 }
                 NetworkMessage::Remove(name) if view.may_remove(from, view.own) => {
-                    self.holds.remove(&name)
+                    self.uses.remove(&name)
                 }
                 NetworkMessage::Remove(_) => {}
             }
         }
 
-        for (to, message) in self.requests.advance(out, &view, &mut self.holds) {
+        for (to, message) in self.requests.advance(out, &view, &mut self.uses) {
             self.records.send(out, to, message);
         }
     }
@@ -429,9 +429,9 @@ impl NetworkRegistry {
     /// Makes this host's record match its holders and addresses.
     fn publish(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) {
         let now = out.now();
-        self.holds.follow_winners(now, &self.table);
+        self.uses.follow_winners(now, &self.table);
         let others = self
-            .holds
+            .uses
             .follow_addresses(now, &self.table, allocator.addresses_in_use());
 
         let mut occupied = BTreeSet::new();
@@ -457,7 +457,7 @@ impl NetworkRegistry {
             .filter(|entry| is_admin && entry.state == NetworkStanding::Active);
         let usage = NetworkUsage {
             nickname: self.config.nickname.clone(),
-            uses: self.holds.uses(),
+            uses: self.uses.uses(),
             occupied,
             confirmed: active.map(NetworkDefinition::from).collect(),
         };

@@ -13,16 +13,16 @@ use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{
-    GatewayChoice, MAX_NETWORKS, Network, NetworkHolder, NetworkName, NetworkSpec, NetworkUser,
+    GatewayChoice, MAX_NETWORKS, Network, NetworkName, NetworkReference, NetworkSpec, NetworkUser,
 };
 use weave_types::routes::Route;
 
 use crate::arbiter::ProposalVerdict;
 use crate::channel::{NetworkDefinition, NetworkMessage};
 use crate::error::{NetworkError, check_spec};
-use crate::holds::NetworkHolds;
 use crate::pool::{SubnetPool, is_subnet};
 use crate::registry::RegistryView;
+use crate::uses::NetworkUses;
 
 /// Interval at which a request repeats its message.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -47,16 +47,16 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum NetworkRequest {
     /// Finds or creates a network, and adds the holder. An external subnet must overlap none of
     /// these routes of the host.
-    Hold(NetworkSpec, NetworkHolder, Vec<Route>),
+    Acquire(NetworkSpec, NetworkReference, Vec<Route>),
     /// Takes a holder from all networks of this host.
-    Release(NetworkHolder),
-    /// Takes [`NetworkHolder::User`] from this host's networks with this name.
+    Release(NetworkReference),
+    /// Takes [`NetworkReference::User`] from this host's networks with this name.
     Withdraw(NetworkName),
     /// Ends a network on all hosts, unless it is in use.
     Remove(NetworkName),
 }
 
-/// Result of a [`NetworkRequest`], with the network for [`NetworkRequest::Hold`].
+/// Result of a [`NetworkRequest`], with the network for [`NetworkRequest::Acquire`].
 pub type Answer = Result<Option<Network>, NetworkError>;
 
 /// Next step of a request.
@@ -177,7 +177,7 @@ impl NetworkRequests {
         &mut self,
         out: &dyn ChannelContext,
         view: &RegistryView<'_>,
-        holds: &mut NetworkHolds,
+        uses: &mut NetworkUses,
     ) -> Vec<(PeerName, NetworkMessage)> {
         let now = out.now();
         self.silent.retain(|_, until| now < *until);
@@ -193,7 +193,7 @@ impl NetworkRequests {
 
             let responds =
                 |peer| peer == view.own || (out.is_known(peer) && !self.silent.contains_key(&peer));
-            match pending.step(now, view, &responds, holds) {
+            match pending.step(now, view, &responds, uses) {
                 Err(error) => self.answers.push((id, Err(error))),
                 Ok(RequestStep::Done(network)) => self.answers.push((id, Ok(network))),
                 Ok(RequestStep::Send(new)) => {
@@ -233,27 +233,27 @@ impl PendingNetworkRequest {
         now: Now,
         view: &RegistryView<'_>,
         responds: Responds<'_>,
-        holds: &mut NetworkHolds,
+        uses: &mut NetworkUses,
     ) -> Result<RequestStep, NetworkError> {
         match self.request.clone() {
             NetworkRequest::Release(holder) => {
-                holds.release(&holder, |_| true);
+                uses.release(&holder, |_| true);
                 Ok(RequestStep::Done(None))
             }
             NetworkRequest::Withdraw(name) => {
-                holds.remove(&name);
+                uses.remove(&name);
                 Ok(RequestStep::Done(None))
             }
             NetworkRequest::Remove(name) => {
                 // No other host's use may keep this one from withdrawing its acceptance of an
                 // external subnet.
-                holds.release(&NetworkHolder::User, |network| {
+                uses.release(&NetworkReference::User, |network| {
                     network.name == name && view.table.is_external(network.subnet)
                 });
                 self.remove(now, view, name)
             }
-            NetworkRequest::Hold(spec, holder, routes) => {
-                let Some(definition) = holds
+            NetworkRequest::Acquire(spec, holder, routes) => {
+                let Some(definition) = uses
                     .pinned(&spec, &holder)
                     .or_else(|| self.find(view, &spec.name))
                 else {
@@ -262,13 +262,13 @@ impl PendingNetworkRequest {
 
                 let network = definition.network.clone();
                 check_spec(&spec, &network)?;
-                if !holds.has(&network) {
+                if !uses.has(&network) {
                     check_routes(view, network.subnet, &routes)?;
                     check_accepted(view, &spec, &network)?;
                 }
 
                 view.check_limits(view.own, &network, std::iter::empty())?;
-                holds.hold(now, definition, &holder)?;
+                uses.acquire(now, definition, &holder)?;
                 Ok(RequestStep::Done(Some(network)))
             }
         }
@@ -306,7 +306,7 @@ impl PendingNetworkRequest {
             if view.taken.has(subnet)
                 && !matches!(
                     self.request,
-                    NetworkRequest::Hold(_, NetworkHolder::Docker(_), _)
+                    NetworkRequest::Acquire(_, NetworkReference::Docker(_), _)
                 )
             {
                 return Err(NetworkError::Occupied(subnet));
@@ -593,9 +593,9 @@ fn check_accepted(
 /// Returns what keeps `weave network rm` from ending a host's use.
 fn describe_use(host: &NetworkUser) -> Option<String> {
     let what = match host.holders.last()? {
-        NetworkHolder::User => return None,
-        NetworkHolder::Docker(_) => "a Docker network",
-        NetworkHolder::Addresses => "containers or an exposed address",
+        NetworkReference::User => return None,
+        NetworkReference::Docker(_) => "a Docker network",
+        NetworkReference::Addresses => "containers or an exposed address",
     };
     Some(format!("{} has {what}", host.nickname))
 }

@@ -36,7 +36,7 @@ pub(crate) fn needs(
     let permanent: BTreeSet<_> = ring
         .entries
         .iter()
-        .filter(|entry| entry.lessor.is_none())
+        .filter(|entry| entry.lease_server.is_none())
         .map(|entry| entry.peer)
         .collect();
     let hosts = permanent.len().max(1) as u64;

@@ -99,14 +99,14 @@ impl ControlLinks {
     }
 
     /// Returns whether too many messages of a connection wait for the disk.
-    pub(crate) fn holds_too_many(&self, conn: ConnId) -> bool {
+    pub(crate) fn has_too_many_deferred(&self, conn: ConnId) -> bool {
         self.by_conn
             .get(&conn)
             .is_some_and(|link| link.held > MAX_HELD)
     }
 
     /// Counts a message that has been taken from the mesh, and may have to wait for the disk.
-    pub(crate) fn hold(&mut self, now: Now, conn: ConnId, size: usize) {
+    pub(crate) fn count_deferred(&mut self, now: Now, conn: ConnId, size: usize) {
         if let Some(link) = self.by_conn.get_mut(&conn) {
             link.held += 1;
             if !link.is_proven {

@@ -58,7 +58,7 @@ use crate::parts::{GossipParts, NodeGossip};
 use crate::passwords::Keyring;
 use crate::policy::{self, Policy, PolicyInput};
 use crate::request::Reply;
-use crate::saving::{AfterSaveAction, HeldOutput, SaveQueue, TargetChange};
+use crate::saving::{AfterSaveAction, DeferredOutput, SaveQueue, TargetChange};
 use crate::trust::{HostKey, HostTrust};
 use crate::unicast::{self, NoticeHandling, UnicastChannel};
 use crate::{
@@ -160,7 +160,7 @@ pub struct Node {
     hold: Option<RestoreHold>,
     saving: SaveQueue,
     /// Output that waits for changes of the allocator which are not being saved yet.
-    held: HeldOutput,
+    deferred: DeferredOutput,
     /// Whether [`Save::Membership`] is in progress or has succeeded.
     is_member_saved: bool,
     /// Content of the last [`NodeOutput::GivenPeers`].
@@ -342,7 +342,7 @@ impl Node {
             leases: leases::HostLeases::new(uid),
             hold,
             saving,
-            held: HeldOutput::default(),
+            deferred: DeferredOutput::default(),
             given_peers: Vec::new(),
             is_member_saved: false,
             next_tick: time.now + TICK,

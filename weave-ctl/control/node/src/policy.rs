@@ -48,7 +48,7 @@ pub use events::{
     EnforcementResult, Labelling, PolicyDirectory, PolicyInput, PolicyOutput, PolicyRequest,
     PolicySnapshot, PolicyView, PortChange,
 };
-use history::HolderHistory;
+use history::OwnerHistory;
 use members::PolicyMembers;
 use ports::LabelledPorts;
 pub use ports::{FreeSources, PortInfo, SenderAddresses};
@@ -178,7 +178,7 @@ pub(crate) struct Policy {
     /// Time at which the wait for a neighbour's documents ends; `None` while the node starts.
     known_from: Option<Now>,
     waiters: Vec<EnforcementWaiter>,
-    history: HolderHistory,
+    history: OwnerHistory,
     /// Snapshot up to which the history knows the containers that have ended.
     earlier: Arc<World>,
     /// Changes that are not queued for the disk yet. While no policy exists they wait for the next
@@ -234,8 +234,8 @@ impl Policy {
         let cluster = ClusterObjects::restore(objects.values());
 
         Ok(Self {
-            history: HolderHistory::restore(saved)?,
-            earlier: reuse::saved_holders(&cluster, &records),
+            history: OwnerHistory::restore(saved)?,
+            earlier: reuse::saved_owners(&cluster, &records),
             own,
             is_kubernetes: config.is_kubernetes,
             channel: PolicyChannel::new(records),
@@ -496,7 +496,7 @@ impl Policy {
         self.collect_changes(context.time);
         self.collect_confirmations();
         if self.last.revision != self.revision {
-            self.remember_new_holders(context);
+            self.remember_new_owners(context);
         }
 
         if self.documents_lost

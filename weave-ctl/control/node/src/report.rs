@@ -64,7 +64,7 @@ pub struct NodeReport {
     /// Names of this host's containers, by the interface index of their port.
     pub ports: BTreeMap<u32, String>,
     /// Names of the containers of all hosts, by address; empty for [`ReportDetail::Metrics`].
-    pub holders: BTreeMap<IpAddr, String>,
+    pub owners: BTreeMap<IpAddr, String>,
 }
 
 /// Keys of a neighbour in the data path.
@@ -177,7 +177,7 @@ impl ReportSources<'_> {
         let short_ids = mesh
             .peers()
             .filter_map(|peer| Some((mesh.short_id_of(peer.name)?.get().into(), peer.name)));
-        let holders = (detail == ReportDetail::All)
+        let owners = (detail == ReportDetail::All)
             .then(|| gossip.parts.policy.container_names())
             .into_iter()
             .flatten()
@@ -187,7 +187,7 @@ impl ReportSources<'_> {
             report,
             detail,
             ports: gossip.parts.policy.ports().names(),
-            holders: holders.collect(),
+            owners: owners.collect(),
             paths,
             short_ids: short_ids.collect(),
         }

@@ -81,7 +81,7 @@ pub enum NodeRequest {
     /// Gives all address space to another peer.
     Depart,
     /// Gives up the lease of an ephemeral host, which must have stopped using its addresses. Its
-    /// lessor then removes it.
+    /// lease server then removes it.
     Leave,
     /// Ends the hold on a restored host. `force`: although hosts have not answered.
     ConfirmRestore {

@@ -109,7 +109,7 @@ impl SavedNodeState {
 
 /// Answers and messages that depend on unsaved changes of the allocator.
 #[derive(Default)]
-pub(crate) struct HeldOutput {
+pub(crate) struct DeferredOutput {
     pub(crate) answers: Vec<Answer>,
     pub(crate) messages: Vec<(ConnId, Vec<u8>)>,
 }
@@ -123,7 +123,7 @@ pub(crate) enum TargetChange {
 /// Action at the end of a save.
 pub(crate) enum AfterSaveAction {
     /// Releases the output, or rolls the allocator back.
-    Release(HeldOutput),
+    Release(DeferredOutput),
     /// Answers requests that have waited for updates.
     Updated(Vec<RequestId>),
     /// Answers requests that have waited for another attempt.
@@ -171,7 +171,7 @@ impl SaveQueue {
 
     /// Returns whether changes of the allocator are being saved. Further ones wait, and are saved
     /// together.
-    pub(crate) fn holds_output(&self) -> bool {
+    pub(crate) fn defers_output(&self) -> bool {
         self.started
             .iter()
             .any(|then| matches!(then, AfterSaveAction::Release(_)))

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use weave_membership::roster::{
-    Applicant, Credentials, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose,
+    Applicant, Credentials, Digest, Hex, Roster, RosterStatement, SecretKey, SignaturePurpose,
 };
 use weave_mesh::records::OriginStanding;
 use weave_mesh::records::Provenance;
@@ -259,7 +259,7 @@ fn an_answer_to_a_revocation_removes_no_policy() {
                 keeps: roster(true)
                     .chain(secret(OBSERVER).public())
                     .iter()
-                    .map(|line| Hex::hash_of(line.as_bytes()))
+                    .map(|line| Digest::hash_of(line.as_bytes()))
                     .collect(),
             },
         ),

@@ -98,7 +98,7 @@ impl PolicyCompiler {
         earlier: &World,
         world: &World,
     ) -> Option<AddressChanges> {
-        let changed = world.changed_holders(earlier)?;
+        let changed = world.changed_owners(earlier)?;
 
         // Without rules, no address has an entry.
         if tables.addresses.is_empty() {
@@ -119,7 +119,7 @@ impl PolicyCompiler {
     ) -> Option<(AddressBlock, Option<AddressIdentity>)> {
         let remote = world.remote(address);
         let is_known =
-            world.holders.contains_key(&address) || remote.node.is_some() || remote.is_host;
+            world.owners.contains_key(&address) || remote.node.is_some() || remote.is_host;
         if !is_known && !self.criteria.names(remote.addresses) {
             return Some((remote.addresses, None));
         }

@@ -56,7 +56,7 @@ pub enum PolicyError {
     #[error("no attached container is called {0}: give its name, NAMESPACE/NAME, or an address")]
     NoContainer(String),
     #[error("no container has the address {0}: see 'weave ps'")]
-    NoHolder(std::net::IpAddr),
+    NoOwner(std::net::IpAddr),
     #[error("there is no document {0}: see 'weave policy list'")]
     NoDocument(String),
     #[error("{0} and {1} have no common address family")]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::domains::NameResolution;
 use crate::published::{self, CheckedInterfaces, PublishedPort};
 use crate::workload::Workload;
-use crate::world::{AddressHolder, World};
+use crate::world::{AddressOwner, World};
 use crate::{Direction, explain, sandbox, yaml};
 
 fn ip(text: &str) -> IpAddr {
@@ -27,9 +27,9 @@ fn world((key, value): (&str, &str), documents: &str) -> World {
         .map(Arc::new)
         .collect();
 
-    world.set_holder(
+    world.set_owner(
         &[ip(OWN)],
-        Some(&AddressHolder {
+        Some(&AddressOwner {
             workload: Arc::new(workload),
             instance: 1,
         }),

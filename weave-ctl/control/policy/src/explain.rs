@@ -116,7 +116,7 @@ pub fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> 
     }
 
     let mut found: BTreeMap<(bool, String), Vec<IpAddr>> = BTreeMap::new();
-    for (address, holder) in &world.holders {
+    for (address, holder) in &world.owners {
         let Workload {
             name, namespace, ..
         } = &*holder.workload;
@@ -186,7 +186,7 @@ pub fn describe_applied(before: &World, document: &Document) -> AppliedDocument 
         .binary_search_by(|known| known.id.cmp(&document.id));
     let was_enforced = earlier.is_ok_and(|at| !before.documents[at].is_audit);
     let is_used = before
-        .holders
+        .owners
         .values()
         .any(|holder| before.is_subject(document, &holder.workload));
     let unmatched = if is_used {
@@ -212,7 +212,7 @@ pub fn list(
 ) -> Vec<ListedDocument> {
     // A container has a holder on each of its networks, and its name is unique only on its host.
     let mut containers = BTreeMap::new();
-    for (address, holder) in &world.holders {
+    for (address, holder) in &world.owners {
         let workload = &holder.workload;
         containers.insert(
             (hosts.get(address), &workload.namespace, &workload.name),
@@ -261,13 +261,13 @@ pub fn list(
 pub fn show(world: &World, container: &str) -> Result<ContainerRules, PolicyError> {
     let address = addresses(world, container)?[0];
     let holder = world
-        .holders
+        .owners
         .get(&address)
-        .ok_or(PolicyError::NoHolder(address))?;
+        .ok_or(PolicyError::NoOwner(address))?;
     let workload = &holder.workload;
 
     let all = world
-        .holders
+        .owners
         .iter()
         .filter(|(_, other)| other.instance == holder.instance && other.workload == *workload);
     let ports = workload
@@ -511,7 +511,7 @@ fn choose_ends(
     for &source in sources {
         for &destination in destinations {
             pairs.push((source, destination));
-            if !world.holders.contains_key(&destination) && networks.at(destination).is_none() {
+            if !world.owners.contains_key(&destination) && networks.at(destination).is_none() {
                 let others = interfaces::secondary_addresses(world, source);
                 pairs.extend(others.into_iter().map(|other| (other, destination)));
             }

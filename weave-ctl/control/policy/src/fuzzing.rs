@@ -11,7 +11,7 @@ use crate::document::Document;
 use crate::gossip::PolicyChannel;
 use crate::records::PolicyRecords;
 use crate::workload::Workload;
-use crate::world::{AddressHolder, LocalPort, World};
+use crate::world::{AddressOwner, LocalPort, World};
 use crate::{explain, netfilter, yaml};
 
 /// Valid input for [`documents`].
@@ -54,9 +54,9 @@ pub fn documents(data: &[u8]) {
 
     let mut world = World::default();
     world.documents.extend(documents.into_iter().map(Arc::new));
-    world.set_holder(
+    world.set_owner(
         &addresses,
-        Some(&AddressHolder {
+        Some(&AddressOwner {
             workload: workload.clone(),
             instance: 1,
         }),

@@ -16,7 +16,7 @@ use weave_mesh::serial;
 use weave_types::name::PeerName;
 
 use crate::PolicyError;
-use crate::quarantine::HolderClaim;
+use crate::quarantine::OwnerClaim;
 use crate::records::{BUCKETS, CheckedRecord, LIMITS, PolicyRecords};
 
 /// Name of the mesh channel.
@@ -42,7 +42,7 @@ impl PolicyReceipts {
     }
 
     /// Leaves out the claims that this host's rules contradict.
-    pub fn retain_claims(&mut self, agrees: impl Fn(&HolderClaim) -> bool) {
+    pub fn retain_claims(&mut self, agrees: impl Fn(&OwnerClaim) -> bool) {
         for question in self.0.values_mut() {
             question.claims.retain(&agrees);
         }
@@ -83,7 +83,7 @@ impl PolicyUnicast {
 struct ConfirmationRequest {
     versions: Versions,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    claims: Vec<HolderClaim>,
+    claims: Vec<OwnerClaim>,
 }
 
 /// Answer to the origin of records.
@@ -92,7 +92,7 @@ struct Confirmation {
     versions: Versions,
     /// Claims of the question with which the enforced rules agree.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    claims: Vec<HolderClaim>,
+    claims: Vec<OwnerClaim>,
     enforced: bool,
 }
 
@@ -117,9 +117,9 @@ pub struct PolicyChannel {
     /// Latest question of each host, until all of its records have arrived.
     questions: BTreeMap<PeerName, ConfirmationRequest>,
     /// Claims that each host has yet to confirm. They are part of every question to it.
-    pub claims: BTreeMap<PeerName, Vec<HolderClaim>>,
+    pub claims: BTreeMap<PeerName, Vec<OwnerClaim>>,
     /// Claims that were confirmed since [`Self::take_confirmed_claims`].
-    confirmed_claims: Vec<(PeerName, HolderClaim)>,
+    confirmed_claims: Vec<(PeerName, OwnerClaim)>,
     /// Confirmations that deliveries wait for.
     confirmed: BTreeMap<PeerName, Confirmation>,
     /// Whether another host has replaced a record of this host.
@@ -203,7 +203,7 @@ impl PolicyChannel {
     }
 
     /// Returns the claims that hosts have confirmed since the last call.
-    pub fn take_confirmed_claims(&mut self) -> Vec<(PeerName, HolderClaim)> {
+    pub fn take_confirmed_claims(&mut self) -> Vec<(PeerName, OwnerClaim)> {
         std::mem::take(&mut self.confirmed_claims)
     }
 

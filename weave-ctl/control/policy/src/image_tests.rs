@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::rules::{Decision, RuleSet};
 use crate::workload::{Labels, Workload};
-use crate::world::{AddressHolder, World};
+use crate::world::{AddressOwner, World};
 use crate::{Direction, yaml};
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 32, 0, 1));
@@ -43,9 +43,9 @@ fn accepts(documents: &[Value], client: Workload, server: &Workload) -> bool {
 
     for (address, workload) in [(CLIENT, client), (SERVER, server.clone())] {
         let workload = Arc::new(workload);
-        world.set_holder(
+        world.set_owner(
             &[address],
-            Some(&AddressHolder {
+            Some(&AddressOwner {
                 workload,
                 instance: 0,
             }),

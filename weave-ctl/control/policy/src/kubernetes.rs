@@ -22,7 +22,7 @@ use crate::PolicyError;
 use crate::document::Document;
 use crate::records::Endpoint;
 use crate::workload::{Port, Workload};
-use crate::world::{AddressHolder, ServiceFrontend, World};
+use crate::world::{AddressOwner, ServiceFrontend, World};
 use directory::{Node, NodePort, Service, ServicePort};
 use objects::{EndpointSliceInfo, Pod, ReducedObject};
 
@@ -259,15 +259,15 @@ impl ClusterObjects {
     /// Returns the container behind an endpoint; `None` for a pod that the API server has not
     /// reported.
     #[must_use]
-    pub fn holder(&self, endpoint: &Endpoint) -> Option<AddressHolder> {
+    pub fn owner(&self, endpoint: &Endpoint) -> Option<AddressOwner> {
         let Some(uid) = &endpoint.pod else {
-            return Some(AddressHolder {
+            return Some(AddressOwner {
                 workload: Arc::clone(&endpoint.workload),
                 instance: endpoint.since,
             });
         };
         let pod = self.pod(&endpoint.workload)?;
-        (uid.is_empty() || *uid == pod.uid).then(|| holder(pod))
+        (uid.is_empty() || *uid == pod.uid).then(|| owner(pod))
     }
 
     /// Returns the pod that has one of the addresses according to the API server.
@@ -350,9 +350,9 @@ impl ClusterObjects {
             (*address, std::cmp::Reverse(&pod.created), &pod.uid)
         });
         pods.dedup_by_key(|(address, _)| *address);
-        world.holders = pods
+        world.owners = pods
             .iter()
-            .map(|(address, pod)| (*address, holder(pod)))
+            .map(|(address, pod)| (*address, owner(pod)))
             .collect();
 
         let running = pods.iter().filter(|(_, pod)| !pod.is_ending);
@@ -544,7 +544,7 @@ impl ClusterObjects {
             });
         }
 
-        for (address, holder) in &world.holders {
+        for (address, holder) in &world.owners {
             if let Some(pod) = self.pod(&holder.workload) {
                 world.directory.placement.insert(*address, pod.node.clone());
             }
@@ -585,8 +585,8 @@ impl SettledAddresses {
     }
 }
 
-fn holder(pod: &Pod) -> AddressHolder {
-    AddressHolder {
+fn owner(pod: &Pod) -> AddressOwner {
+    AddressOwner {
         workload: Arc::clone(&pod.workload),
         instance: hash(pod.uid.as_bytes()),
     }

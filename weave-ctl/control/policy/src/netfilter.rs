@@ -36,7 +36,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     // Masquerading hides a client on the weave bridge from the secondary port of its target.
     let from_bridge = format!("iifname \"{bridge}\" ");
     let primary = world
-        .holders
+        .owners
         .iter()
         .map(|entry| (entry, &Direction::BOTH[..], ""));
     let secondary = world.secondary.iter().flat_map(|entry| {
@@ -218,7 +218,7 @@ fn conditions(
     // matched it.
     let has_names = placed.has_named_ports();
     let mut groups: BTreeMap<_, Vec<&IpAddr>> = BTreeMap::new();
-    for address in world.holders.keys().chain(world.secondary.keys()) {
+    for address in world.owners.keys().chain(world.secondary.keys()) {
         let remote = world.remote(*address);
         let is_named = peers.iter().any(|peer| {
             (has_names || matches!(peer, RulePeer::Pods(_)))

@@ -312,7 +312,7 @@ fn impostor_chain(
         }}
         ",
         wrong_bridge = source_rules(world.secondary.keys(), "fib saddr . iif oif missing counter drop"),
-        not_from_weave = source_rules(world.holders.keys(), "counter drop"),
+        not_from_weave = source_rules(world.owners.keys(), "counter drop"),
         bridge = checked.bridge,
         group = checked.gateway_group,
         ports = join(restricted, ", "),
@@ -350,7 +350,7 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
                 || world.admin_denies(Direction::Egress, [**client, server], port))
     };
 
-    let containers = world.holders.keys().chain(world.secondary.keys());
+    let containers = world.owners.keys().chain(world.secondary.keys());
     let (denied, allowed): (Vec<&IpAddr>, Vec<&IpAddr>) = containers
         .filter(|client| client.is_ipv4() == is_ipv4)
         .partition(is_denied);

@@ -16,9 +16,9 @@ use crate::world::World;
 
 /// Statement of a host about the holder of one of its addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HolderClaim {
+pub struct OwnerClaim {
     pub address: IpAddr,
-    /// [`AddressHolder::instance`](crate::world::AddressHolder::instance) of the container, or any
+    /// [`AddressOwner::instance`](crate::world::AddressHolder::instance) of the container, or any
     /// other number for the host itself.
     pub instance: u64,
 }
@@ -93,8 +93,8 @@ impl World {
 
     /// Returns whether the snapshot gives the address of a claim to no other container.
     #[must_use]
-    pub fn agrees_with(&self, claim: &HolderClaim) -> bool {
-        let holder = self.holders.get(&claim.address);
+    pub fn agrees_with(&self, claim: &OwnerClaim) -> bool {
+        let holder = self.owners.get(&claim.address);
         holder.is_none_or(|holder| holder.instance == claim.instance)
     }
 }

@@ -281,7 +281,7 @@ fn to_db() -> (KubeObjectKind, Value) {
 fn on_node(cluster: &ClusterObjects) -> World {
     let mut world = world(cluster);
     let addresses = vec![[10, 0, 0, 1].into()];
-    let workload = Some(Arc::clone(&world.holders[&addresses[0]].workload));
+    let workload = Some(Arc::clone(&world.owners[&addresses[0]].workload));
     world.ports.insert(
         1,
         LocalPort {
@@ -394,7 +394,7 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
     );
     assert!(
         cluster
-            .holder(&Endpoint::of_pod("y", "one", "uid of a newer pod"))
+            .owner(&Endpoint::of_pod("y", "one", "uid of a newer pod"))
             .is_none()
     );
 }
@@ -499,9 +499,9 @@ fn a_container_on_two_networks_counts_once() {
         to_db(),
         (KubeObjectKind::Pod, pod("db", "db", "10.0.0.1")),
     ]));
-    let mut second = world.holders.values().next().unwrap().clone();
+    let mut second = world.owners.values().next().unwrap().clone();
     second.instance = second.instance.wrapping_add(1);
-    world.holders.insert([10, 1, 0, 1].into(), second);
+    world.owners.insert([10, 1, 0, 1].into(), second);
 
     let listed = crate::explain::list(&world, &BTreeMap::new(), |_| Some((String::new(), 0)));
     let counts = listed
@@ -660,7 +660,7 @@ fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
         });
         let objects: Vec<_> = pods.chain([to_db()]).collect();
         let mut world = world(&cluster_with(&objects));
-        let ports = world.holders.values().map(|holder| LocalPort {
+        let ports = world.owners.values().map(|holder| LocalPort {
             workload: Some(Arc::clone(&holder.workload)),
             ..LocalPort::default()
         });

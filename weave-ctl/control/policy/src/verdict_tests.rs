@@ -15,7 +15,7 @@ use crate::field::Field;
 use crate::rules::RuleSet;
 use crate::selector::Selector;
 use crate::workload::{Port, Workload};
-use crate::world::{AddressHolder, LocalPort, World};
+use crate::world::{AddressOwner, LocalPort, World};
 
 const WEB: IpAddr = address(1);
 const DB: IpAddr = address(2);
@@ -48,9 +48,9 @@ fn world(documents: impl IntoIterator<Item = Document>) -> World {
             ..LocalPort::default()
         };
         world.ports.insert(number.into(), port);
-        world.holders.insert(
+        world.owners.insert(
             address(number),
-            AddressHolder {
+            AddressOwner {
                 workload,
                 instance: 1,
             },
@@ -136,8 +136,8 @@ fn a_new_document_is_more_than_a_change_of_containers() {
     let closed = world([policy("db", json!({}))]);
     assert!(closed.may_forbid_more_than(&open));
     assert!(!closed.may_forbid_more_than(&closed));
-    assert_eq!(closed.changed_holders(&open), None);
-    assert_eq!(closed.changed_holders(&closed), Some(Vec::new()));
+    assert_eq!(closed.changed_owners(&open), None);
+    assert_eq!(closed.changed_owners(&closed), Some(Vec::new()));
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn rule_sets_that_fit_only_one_by_one_are_closed_until_the_rest_fits() {
 fn a_local_container_with_unknown_labels_is_closed_while_any_policy_is_enforced() {
     let mut world = world([policy("mail", json!({}))]);
     assert!(world.allows(WEB, DB, SQL));
-    world.set_holder(&[DB], None);
+    world.set_owner(&[DB], None);
     assert!(!world.allows(WEB, DB, SQL));
 }
 

@@ -33,10 +33,10 @@ use crate::workload::{InheritedFromImage, Labels, Port, Workload};
 pub struct World {
     pub documents: Vec<Arc<Document>>,
     /// Containers of all hosts, by address.
-    pub holders: BTreeMap<IpAddr, AddressHolder>,
+    pub owners: BTreeMap<IpAddr, AddressOwner>,
     /// Containers on the external networks that this host has not joined, by address. Here these
     /// addresses mean something else, and only published ports lead to the containers.
-    pub unjoined: BTreeMap<IpAddr, AddressHolder>,
+    pub unjoined: BTreeMap<IpAddr, AddressOwner>,
     /// Address space of the other hosts that have a scope, with a stand-in for the containers that
     /// they have not labelled.
     pub(crate) limited: BTreeMap<AddressBlock, Arc<Workload>>,
@@ -44,7 +44,7 @@ pub struct World {
     pub ports: BTreeMap<u32, LocalPort>,
     /// Containers of this host, by their addresses on secondary ports. These addresses mean
     /// something else on other hosts.
-    pub secondary: BTreeMap<IpAddr, AddressHolder>,
+    pub secondary: BTreeMap<IpAddr, AddressOwner>,
     /// Names of the interfaces on which no rule can be enforced, by the addresses of their
     /// containers on all hosts.
     pub unfiltered: BTreeMap<IpAddr, Vec<String>>,
@@ -143,13 +143,13 @@ pub struct ServiceFrontend {
 
 /// Container that has an address.
 #[derive(Clone, Debug, PartialEq)]
-pub struct AddressHolder {
+pub struct AddressOwner {
     pub workload: Arc<Workload>,
     /// Number that tells the container from earlier holders of the address.
     pub instance: u64,
 }
 
-impl AddressHolder {
+impl AddressOwner {
     /// Returns the number by which the BPF programs tell this container from other holders of its
     /// address.
     fn owner_number(&self) -> u32 {
@@ -254,7 +254,7 @@ impl World {
                 .insert(document.id.name.clone(), document.labels.clone());
         }
 
-        let workloads = (self.holders.values().map(|holder| &holder.workload))
+        let workloads = (self.owners.values().map(|holder| &holder.workload))
             .chain(self.unjoined.values().map(|holder| &holder.workload))
             .chain(self.limited.values())
             .chain(self.ports.values().flat_map(|port| &port.workload));
@@ -287,7 +287,7 @@ impl World {
             .flat_map(|range| block.implied(range))
             .collect();
         let address = Ipv6Addr::from(block.start).to_canonical();
-        if block == address.into() && self.holders.contains_key(&address) {
+        if block == address.into() && self.owners.contains_key(&address) {
             let others = self.addresses_beside(address).into_iter();
             all.extend(
                 others
@@ -300,11 +300,11 @@ impl World {
 
     /// Assigns addresses to a container. `None` stands for a container with unknown labels, and
     /// removes the addresses from their earlier holder.
-    pub fn set_holder(&mut self, addresses: &[IpAddr], holder: Option<&AddressHolder>) {
+    pub fn set_owner(&mut self, addresses: &[IpAddr], holder: Option<&AddressOwner>) {
         for address in addresses {
             match holder {
-                Some(holder) => self.holders.insert(*address, holder.clone()),
-                None => self.holders.remove(address),
+                Some(holder) => self.owners.insert(*address, holder.clone()),
+                None => self.owners.remove(address),
             };
         }
     }
@@ -314,7 +314,7 @@ impl World {
     pub fn include_unjoined(&mut self) {
         let mut unjoined = std::mem::take(&mut self.unjoined);
         unjoined.retain(|address, _| self.workload(*address).is_none());
-        self.holders.extend(unjoined.clone());
+        self.owners.extend(unjoined.clone());
         self.unjoined = unjoined;
     }
 
@@ -326,7 +326,7 @@ impl World {
             .keys()
             .filter(|address| is_selected(**address))
         {
-            self.holders.remove(address);
+            self.owners.remove(address);
         }
     }
 
@@ -337,7 +337,7 @@ impl World {
             for address in &port.addresses {
                 self.secondary
                     .entry(*address)
-                    .or_insert_with(|| AddressHolder {
+                    .or_insert_with(|| AddressOwner {
                         workload: Arc::clone(workload),
                         instance: 0,
                     });
@@ -408,9 +408,9 @@ impl World {
     #[must_use]
     pub fn may_forbid_more_than(&self, earlier: &Self) -> bool {
         !self.has_same_documents(earlier)
-            || self.holders.iter().any(|(address, holder)| {
+            || self.owners.iter().any(|(address, holder)| {
                 earlier
-                    .holders
+                    .owners
                     .get(address)
                     .is_some_and(|old| old.workload != holder.workload)
             })
@@ -425,7 +425,7 @@ impl World {
 
     /// Returns the addresses whose container differs from that in `earlier`; `None` if more than
     /// that has changed.
-    pub(crate) fn changed_holders(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
+    pub(crate) fn changed_owners(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
         let is_same = self.has_same_documents(earlier)
             && (&self.ports, &self.host, &self.nodes)
                 == (&earlier.ports, &earlier.host, &earlier.nodes)
@@ -437,8 +437,8 @@ impl World {
         }
 
         let mut changed = Vec::new();
-        let mut old = earlier.holders.iter().peekable();
-        for (address, holder) in &self.holders {
+        let mut old = earlier.owners.iter().peekable();
+        for (address, holder) in &self.owners {
             changed.extend(std::iter::from_fn(|| {
                 Some(*old.next_if(|(gone, _)| *gone < address)?.0)
             }));
@@ -530,9 +530,9 @@ impl World {
         earlier: &'a Self,
     ) -> impl Iterator<Item = (IpAddr, &'a Workload)> {
         earlier
-            .holders
+            .owners
             .iter()
-            .filter(|(address, holder)| self.holders.get(address) != Some(holder))
+            .filter(|(address, holder)| self.owners.get(address) != Some(holder))
             .map(|(address, holder)| (*address, &*holder.workload))
     }
 
@@ -585,7 +585,7 @@ impl World {
     /// Returns the container that has an address.
     #[must_use]
     pub fn workload(&self, address: IpAddr) -> Option<&Workload> {
-        self.holders
+        self.owners
             .get(&address)
             .or_else(|| self.secondary.get(&address))
             .map(|holder| &*holder.workload)
@@ -639,7 +639,7 @@ impl World {
     /// Returns [`AddressIdentity::owner`] of an address.
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> u32 {
-        match (self.holders.get(&address), self.secondary.get(&address)) {
+        match (self.owners.get(&address), self.secondary.get(&address)) {
             (Some(holder), _) => holder.owner_number(),
             (None, Some(holder)) => holder.owner_number() | AddressIdentity::SECONDARY,
             (None, None) if self.host.contains(&address) => AddressIdentity::HOST,
@@ -658,7 +658,7 @@ impl World {
             .filter(|all| !all.is_empty());
         backends.is_some_and(|all| {
             all.iter()
-                .all(|(backend, _)| self.holders.contains_key(backend))
+                .all(|(backend, _)| self.owners.contains_key(backend))
         })
     }
 

@@ -133,7 +133,7 @@ pub(crate) enum QueryVerdict {
     /// Not answered: upstream servers must be asked.
     Forward,
     /// Not answered: the daemon or a container has just started, and the answer is not known yet.
-    Hold,
+    Delay,
     /// Not answered: the message is not a query.
     Ignore,
     /// Another server has answered the query, after the verdict `Forward`.
@@ -182,7 +182,7 @@ impl<R: Rng> ResponseBuilder<R> {
         }
     }
 
-    /// Writes the response to `out`, replacing its content. `out` stays empty for `Forward`, `Hold`
+    /// Writes the response to `out`, replacing its content. `out` stays empty for `Forward`, `Delay`
     /// and `Ignore`.
     pub(crate) fn answer(
         &mut self,
@@ -210,7 +210,7 @@ impl<R: Rng> ResponseBuilder<R> {
 
         match Query::read(request) {
             // The networks of the clients are not known yet either.
-            Ok(_) if matches!(zone.gaps, ZoneGaps::Everything) => QueryVerdict::Hold,
+            Ok(_) if matches!(zone.gaps, ZoneGaps::Everything) => QueryVerdict::Delay,
             Ok(query) if query.header.flags & wire::QR == 0 => {
                 put_head(out, query.header, query.question, rcode::REFUSED);
                 QueryVerdict::Refused
@@ -252,7 +252,7 @@ impl<R: Rng> ResponseBuilder<R> {
         match self.find(name, zone, outside, client.querier) {
             AnswerSource::Zone => return self.answer_local_name(&query, question, client, out),
             AnswerSource::Nobody => return put_no_exit(&query, out),
-            AnswerSource::Undecided => return QueryVerdict::Hold,
+            AnswerSource::Undecided => return QueryVerdict::Delay,
             AnswerSource::OtherServer => {}
         }
 
@@ -400,7 +400,7 @@ impl<R: Rng> ResponseBuilder<R> {
 
         let hostname = match zone.name_of(address, querier, &self.local.domain) {
             Ok(hostname) => hostname,
-            Err(LookupOutcome::Undecided) => return QueryVerdict::Hold,
+            Err(LookupOutcome::Undecided) => return QueryVerdict::Delay,
             Err(LookupOutcome::NoExit) => return put_no_exit(query, out),
             Err(_) => return QueryVerdict::Forward,
         };

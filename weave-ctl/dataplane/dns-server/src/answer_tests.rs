@@ -269,7 +269,7 @@ fn each_querier_gets_the_names_of_one_scope() {
             &mut out,
         ) {
             QueryVerdict::Forward if builder.bypasses_docker => "the Internet".to_owned(),
-            QueryVerdict::Hold => "later".to_owned(),
+            QueryVerdict::Delay => "later".to_owned(),
             QueryVerdict::Forward => "Docker".to_owned(),
             _ => {
                 let found = addresses(&Message::from_vec(&out).unwrap());
@@ -920,20 +920,20 @@ fn only_queries_that_depend_on_missing_names_are_held() {
 
     for (name, expected) in [
         ("seven.", QueryVerdict::Local),
-        ("Many.", QueryVerdict::Hold),
-        ("new.", QueryVerdict::Hold),
-        ("new.weave.local.", QueryVerdict::Hold),
-        ("db.example.com.", QueryVerdict::Hold),
+        ("Many.", QueryVerdict::Delay),
+        ("new.", QueryVerdict::Delay),
+        ("new.weave.local.", QueryVerdict::Delay),
+        ("db.example.com.", QueryVerdict::Delay),
         ("www.example.com.", QueryVerdict::Forward),
         ("7.0.32.10.in-addr.arpa.", QueryVerdict::Reverse),
-        ("9.0.32.10.in-addr.arpa.", QueryVerdict::Hold),
-        ("1.2.0.192.in-addr.arpa.", QueryVerdict::Hold),
+        ("9.0.32.10.in-addr.arpa.", QueryVerdict::Delay),
+        ("1.2.0.192.in-addr.arpa.", QueryVerdict::Delay),
         ("2.2.0.192.in-addr.arpa.", QueryVerdict::Forward),
     ] {
         assert_eq!(verdict(&zone, name), expected, "{name}");
     }
 
     zone.awaits_docker = true;
-    assert_eq!(verdict(&zone, "seven."), QueryVerdict::Hold);
+    assert_eq!(verdict(&zone, "seven."), QueryVerdict::Delay);
     assert_eq!(verdict(&zone, "www.example.com."), QueryVerdict::Forward);
 }

@@ -46,13 +46,13 @@ pub mod client_networks;
 mod clients;
 pub(crate) mod counters;
 mod cpu_budget;
+mod delayed;
 pub mod dry_run;
 pub mod egress;
 pub mod fallback;
 #[doc(hidden)]
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-mod held;
 pub mod host_fallback;
 pub mod lookups;
 mod other_servers;

@@ -24,8 +24,8 @@ use super::client_networks::{ClientNetworks, HostAddresses, QueryArrival, Second
 use super::clients::{QueryAdmission, QuerySender, RestrictedClient};
 use super::counters::{QueryCounters, QueryCounts};
 use super::cpu_budget::CpuBudget;
+use super::delayed::MAX_DELAYED;
 use super::egress::{DnsEgress, EgressOpening};
-use super::held::MAX_HELD;
 use super::host_fallback::HostFallbackSettings;
 use super::lookups::RecentLookups;
 use super::quota::Quota;
@@ -161,7 +161,7 @@ pub(crate) struct DnsServerState {
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
     /// Quota of queries that wait for the zone.
-    pub(super) held: Arc<Quota>,
+    pub(super) delayed: Arc<Quota>,
     /// `None` for the server at the host's addresses, which has a thread of its own.
     budget: Option<CpuBudget>,
     /// Buffers shared by all servers inside containers.
@@ -274,12 +274,12 @@ impl DnsServerState {
                     QueryVerdict::Forward
                         if self.is_docker(self.upstream(builder.bypasses_docker)) =>
                     {
-                        QueryVerdict::Hold
+                        QueryVerdict::Delay
                     }
                     verdict => verdict,
                 }
             }
-            QueryAdmission::Unknown | QueryAdmission::Restricted(_) => QueryVerdict::Hold,
+            QueryAdmission::Unknown | QueryAdmission::Restricted(_) => QueryVerdict::Delay,
             QueryAdmission::Ended => QueryVerdict::Ignore,
         }
     }
@@ -816,7 +816,7 @@ impl Listener {
         let tcp = TcpListener::from_std(tcp).map_err(StartError::of("TCP", listen))?;
         let udp = Arc::new(udp);
         let (stopped, stop) = io::pipe().map_err(StartError::of("UDP", listen))?;
-        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
+        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_DELAYED);
         let ours = (shared.clone(), udp.clone(), stopped);
         let handle = std::thread::Builder::new()
             .name("dns".to_owned())
@@ -847,7 +847,7 @@ impl Listener {
         address: SocketAddrV4,
         claims: [SocketClaim; 2],
     ) -> Self {
-        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
+        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_DELAYED);
         let answers = udp::serve_task(shared.clone(), udp.clone(), jobs);
         tracing::debug!(%address, "Listening for DNS queries in a container");
 
@@ -943,7 +943,7 @@ impl DnsServer {
             egress,
             chosen: OnceLock::new(),
             pending: Quota::new(MAX_PENDING),
-            held: Quota::new(MAX_HELD),
+            delayed: Quota::new(MAX_DELAYED),
             responder,
             networks: RwLock::new(ClientNetworks {
                 is_open: matches!(listen, DnsListenMode::At(_)),

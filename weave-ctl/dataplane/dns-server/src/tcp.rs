@@ -23,7 +23,7 @@ use super::answer::{QueryVerdict, ResponseBuilder, put_servfail};
 use super::batch::MAX_QUERY;
 use super::cache::{put_answer, put_key};
 use super::client_networks::QueryArrival;
-use super::held::{self, DnsRequest};
+use super::delayed::{self, DnsRequest};
 use super::quota::Quota;
 use super::server::DnsServerState;
 use super::udp::forward_one;
@@ -144,7 +144,9 @@ async fn serve_connection(
                         request,
                     )));
                 }
-                QueryVerdict::Hold => waiting.push(Either::Right(held::answer(shared, request))),
+                QueryVerdict::Delay => {
+                    waiting.push(Either::Right(delayed::answer(shared, request)))
+                }
                 QueryVerdict::Ignore => return Ok(()),
                 _ => ready.push_back(out),
             }

@@ -19,7 +19,7 @@ use weave_os::sockopt;
 use super::answer::{LocalDomain, QueryVerdict, ResponseBuilder, put_servfail};
 use super::batch::{DatagramBatch, DatagramEndpoints, MAX_BATCH, send};
 use super::cache::{put_answer, put_key};
-use super::held::{self, DnsRequest};
+use super::delayed::{self, DnsRequest};
 use super::quota::QuotaSlot;
 use super::server::DnsServerState;
 use super::upstream::{Upstream, lock};
@@ -34,7 +34,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Query that cannot be answered at once.
 pub(crate) enum DeferredQuery {
     Forward(ForwardedQuery),
-    Hold(DatagramEndpoints, DnsRequest, QuotaSlot),
+    Delay(DatagramEndpoints, DnsRequest, QuotaSlot),
 }
 
 /// Query that upstream servers have to answer.
@@ -173,14 +173,14 @@ impl Responder {
                 out.clear();
             }
 
-            if verdict == QueryVerdict::Hold {
+            if verdict == QueryVerdict::Delay {
                 let request = DnsRequest {
                     message: request.into(),
                     arrival,
                 };
-                match shared.held.acquire(arrival.source) {
+                match shared.delayed.acquire(arrival.source) {
                     // The queue has room for all slots.
-                    Some(slot) => drop(jobs.try_send(DeferredQuery::Hold(from, request, slot))),
+                    Some(slot) => drop(jobs.try_send(DeferredQuery::Delay(from, request, slot))),
                     None => shared.counters.count(QueryVerdict::Refused),
                 }
             }
@@ -239,8 +239,8 @@ impl DeferredQuery {
     /// Returns the addresses of the query's client and server, and its response.
     async fn run(self, shared: &DnsServerState) -> (DatagramEndpoints, Vec<u8>) {
         match self {
-            Self::Hold(endpoints, request, _slot) => {
-                (endpoints, held::answer(shared, request).await)
+            Self::Delay(endpoints, request, _slot) => {
+                (endpoints, delayed::answer(shared, request).await)
             }
             Self::Forward(query) => {
                 let mut out = Vec::new();

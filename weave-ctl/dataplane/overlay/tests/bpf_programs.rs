@@ -3,9 +3,12 @@
 //! device: see the end-to-end tests.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+use std::net::Ipv6Addr;
 use std::path::PathBuf;
 
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
+use etherparse::checksum::Sum16BitWords;
+use etherparse::{IpNumber, Ipv4Header, Ipv6Header, UdpHeader};
 use weave_common::{
     Config, Counters, Heartbeat, MacEntry, MacKey, NeighbourTraffic, NextHop, SleevePrefix,
     VxlanSender, ipv4_mapped,
@@ -296,57 +299,65 @@ impl Fixture {
 /// Returns an Ethernet frame with an IPv4 TCP packet of `len` bytes.
 fn ipv4_frame(dst: [u8; 6], src: [u8; 6], len: usize, df: bool) -> Vec<u8> {
     let mut frame = [&dst[..], &src[..], &[8, 0]].concat();
-    let total = (len as u16).to_be_bytes();
-    let flags = if df { 0x40 } else { 0 };
-    frame.extend([
-        0x45, 0, total[0], total[1], 0, 7, flags, 0, 64, 6, 0, 0, 10, 32, 0, 1, 10, 40, 0, 1,
-    ]);
+    let header = Ipv4Header {
+        total_len: len as u16,
+        identification: 7,
+        dont_fragment: df,
+        time_to_live: 64,
+        protocol: IpNumber::TCP,
+        source: [10, 32, 0, 1],
+        destination: [10, 40, 0, 1],
+        ..Ipv4Header::default()
+    };
+    frame.extend(header.to_bytes());
     frame.resize(14 + len, 0x5a);
     frame
 }
 
 fn ipv6_frame(dst: [u8; 6], src: [u8; 6], len: usize) -> Vec<u8> {
     let mut frame = [&dst[..], &src[..], &[0x86, 0xdd]].concat();
-    let payload = ((len - 40) as u16).to_be_bytes();
-    frame.extend([0x60, 0, 0, 0, payload[0], payload[1], 6, 64]);
-    frame.extend([0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
-    frame.extend([0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]);
+    let header = Ipv6Header {
+        payload_length: (len - Ipv6Header::LEN) as u16,
+        next_header: IpNumber::TCP,
+        hop_limit: 64,
+        source: Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1).octets(),
+        destination: Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 2).octets(),
+        ..Ipv6Header::default()
+    };
+    frame.extend(header.to_bytes());
     frame.resize(14 + len, 0x5a);
     frame
 }
 
 /// Returns a complete VXLAN packet as on the underlay (wire.md 8.1).
 fn vxlan(from: [u8; 4], to: [u8; 4], dst: u32, src: u32, ttl: u8, inner: &[u8]) -> Vec<u8> {
-    let mut packet = [&OWN_MAC[..], &NEIGHBOUR_MAC[..], &[8, 0]].concat();
-    let udp = (inner.len() + 16) as u16;
-    let total = (udp + 20).to_be_bytes();
-    let mut ip = vec![0x45, 0, total[0], total[1], 0, 0, 0x40, 0, ttl, 17, 0, 0];
-    ip.extend(from);
-    ip.extend(to);
-    let sum = checksum(&ip);
-    ip[10..12].copy_from_slice(&sum.to_be_bytes());
+    let datagram = vxlan_datagram(dst, src, inner);
+    let mut ip = Ipv4Header::new(datagram.len() as u16, ttl, IpNumber::UDP, from, to).unwrap();
+    ip.header_checksum = ip.calc_header_checksum();
+    [
+        &OWN_MAC[..],
+        &NEIGHBOUR_MAC,
+        &[8, 0],
+        &ip.to_bytes(),
+        &datagram,
+    ]
+    .concat()
+}
 
-    packet.extend(ip);
-    packet.extend([0xc0, 0x01]);
-    packet.extend(PORT.to_be_bytes());
-    packet.extend(udp.to_be_bytes());
-    packet.extend([0, 0, 8, 0, 0, 0]);
-    packet.extend(&(dst << 12 | src).to_be_bytes()[1..]);
-    packet.push(0);
-    packet.extend(inner);
-    packet
+/// Returns the UDP datagram of a VXLAN packet, without a checksum.
+fn vxlan_datagram(dst: u32, src: u32, inner: &[u8]) -> Vec<u8> {
+    let vni = (dst << 20 | src << 8).to_be_bytes();
+    let payload = [&[8, 0, 0, 0], &vni, inner].concat();
+    let udp = UdpHeader::without_ipv4_checksum(0xc001, PORT, payload.len()).unwrap();
+    [&udp.to_bytes()[..], &payload].concat()
 }
 
 /// Returns the Internet checksum (RFC 1071). Zero for a header with a valid checksum.
 fn checksum(bytes: &[u8]) -> u16 {
-    let mut sum: u32 = bytes
-        .chunks(2)
-        .map(|c| u32::from(c[0]) << 8 | u32::from(*c.get(1).unwrap_or(&0)))
-        .sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
+    Sum16BitWords::new()
+        .add_slice(bytes)
+        .ones_complement()
+        .to_be()
 }
 
 fn heartbeat(uid: u64, len: usize) -> Vec<u8> {

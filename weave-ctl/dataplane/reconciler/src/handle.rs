@@ -77,7 +77,7 @@ impl SharedHost {
 }
 
 /// Token of a port that waits for its rules. While it exists, no repair brings the port up.
-pub struct PortHold(
+pub struct PortDownGuard(
     #[expect(dead_code, reason = "the worker has a weak reference")] pub(crate) Arc<()>,
 );
 
@@ -162,7 +162,7 @@ impl HostHandle {
     ///
     /// # Errors
     /// Fails if this host cannot isolate the port's networks, or if the daemon stops.
-    pub async fn admit(&self, port: Link) -> Result<PortHold, RequestError> {
+    pub async fn admit(&self, port: Link) -> Result<PortDownGuard, RequestError> {
         let ifindex = port.index;
         let primary = port.clone();
 

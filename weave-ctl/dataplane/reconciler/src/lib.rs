@@ -42,7 +42,7 @@ mod worker;
 
 pub use driver::PathDriver;
 pub use firewall::traffic_rules::TrafficRules;
-pub use handle::{HostHandle, PortHold};
+pub use handle::{HostHandle, PortDownGuard};
 pub use repairs::{RepairLog, Repairs};
 pub use secondary::PendingInterface;
 pub use start::{GuardedHost, PreparedHost, RunningHost};

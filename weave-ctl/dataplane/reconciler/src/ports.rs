@@ -34,7 +34,7 @@ use crate::handle::SharedHost;
 use crate::isolation::Isolation;
 use crate::lease::LeaseGuard;
 use crate::overlays::Overlays;
-use crate::{Config, PortHold, Repairs};
+use crate::{Config, PortDownGuard, Repairs};
 
 /// Time that a port may take to come up while its container is being attached.
 const GRACE: Duration = Duration::from_secs(1);
@@ -414,13 +414,13 @@ impl Ports {
         host: &SharedHost,
         overlays: &mut Overlays,
         link: &Link,
-    ) -> Result<PortHold, DatapathError> {
+    ) -> Result<PortDownGuard, DatapathError> {
         self.update(host, overlays, link).await?;
 
         let known = &mut self.entry(link.index, &link.name).admission;
         let token = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&token);
-        Ok(PortHold(token))
+        Ok(PortDownGuard(token))
     }
 
     /// Applies the addresses in the alias of a port, and tells the node of them.

@@ -134,7 +134,7 @@ pub(crate) fn refusals(
         .filter_map(|(ifindex, refused): (u32, weave_common::RefusedFrame)| {
             let container = node.ports.get(&ifindex)?;
             let address = (refused.ip != [0; 2]).then(|| ip_addr(refused.ip));
-            let holder = address.and_then(|address| node.holders.get(&address));
+            let holder = address.and_then(|address| node.owners.get(&address));
             let is_own_mac = datapath.sources().get(&ifindex)?.mac == refused.mac;
 
             // Such a frame is malformed or a router's; the counters show it, but no address is to

@@ -49,7 +49,7 @@ use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
 use crate::secondary::{PendingInterface, SecondaryPorts};
 use crate::tunnels::table::TunnelOwner;
-use crate::{PortHold, Repairs};
+use crate::{PortDownGuard, Repairs};
 
 /// Maximum number of changes that are handled before the next command.
 const MAX_CHANGES: usize = 64;
@@ -82,7 +82,10 @@ pub(crate) enum WorkerCommand {
     Kernel(Box<KernelCommand>),
     Tables(NewTables),
     Policy(PolicyOutput),
-    Admit(Box<Link>, oneshot::Sender<Result<PortHold, DatapathError>>),
+    Admit(
+        Box<Link>,
+        oneshot::Sender<Result<PortDownGuard, DatapathError>>,
+    ),
     AdoptSecondary(
         Box<Link>,
         Vec<PendingInterface>,

@@ -24,7 +24,7 @@ use weave_node::{NodeReport, NodeRequest, PeersToDial, ReportDetail, RequestErro
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
-use weave_types::network::{GatewayChoice, Network, NetworkHolder, NetworkName, NetworkSpec};
+use weave_types::network::{GatewayChoice, Network, NetworkName, NetworkReference, NetworkSpec};
 
 use crate::peer_names::ParsedPeers;
 use crate::{NodeHandle, ReplyValue};
@@ -118,10 +118,10 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the network exists with other properties, no subnet can be had, or the disk fails.
-    pub async fn hold_network(
+    pub async fn acquire_network(
         &self,
         spec: NetworkSpec,
-        holder: NetworkHolder,
+        holder: NetworkReference,
     ) -> Result<Network, RequestError> {
         let mut routes = weave_os::route_table::read().map_err(RequestError::internal)?;
 
@@ -129,22 +129,24 @@ impl NodeHandle {
         // can't belong to another network, as Docker never gives two bridges the same subnet.
         if matches!(
             (&holder, spec.gateway),
-            (NetworkHolder::Docker(_), GatewayChoice::At(_))
+            (NetworkReference::Docker(_), GatewayChoice::At(_))
         ) {
             routes.retain(|route| {
                 Some(route.destination) != spec.subnet || !route.device.starts_with("br-")
             });
         }
 
-        self.change_networks(weave_networks::NetworkRequest::Hold(spec, holder, routes))
-            .await
+        self.change_networks(weave_networks::NetworkRequest::Acquire(
+            spec, holder, routes,
+        ))
+        .await
     }
 
     /// Removes a holder from all networks that it holds, if any.
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn release_network(&self, holder: NetworkHolder) -> Result<(), RequestError> {
+    pub async fn release_network(&self, holder: NetworkReference) -> Result<(), RequestError> {
         self.change_networks(weave_networks::NetworkRequest::Release(holder))
             .await
     }
@@ -338,8 +340,8 @@ impl NodeHandle {
         self.ask(NodeRequest::ConfirmRestore { force }).await
     }
 
-    /// Gives up the lease of an ephemeral host, and waits until its lessor knows that, if it is
-    /// reachable.
+    /// Gives up the lease of an ephemeral host, and waits until its lease server knows that, if it
+    /// is reachable.
     ///
     /// # Errors
     /// If the daemon stops.

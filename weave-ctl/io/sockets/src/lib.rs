@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-static TABLE: Mutex<BTreeMap<SocketKey, HeldSocket>> = Mutex::new(BTreeMap::new());
+static TABLE: Mutex<BTreeMap<SocketKey, KeptSocket>> = Mutex::new(BTreeMap::new());
 static ON_CHANGE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
 /// What a socket is for. The next daemon finds the socket by this key.
@@ -111,7 +111,7 @@ impl SocketFile {
 
 /// A held socket.
 #[derive(Clone, Debug)]
-pub struct HeldSocket {
+pub struct KeptSocket {
     /// Descriptor of the socket.
     pub socket: Arc<OwnedFd>,
     /// When the socket was inherited or its claim was dropped; `None` while it's claimed.
@@ -145,7 +145,7 @@ impl Drop for SocketClaim {
     }
 }
 
-fn table() -> MutexGuard<'static, BTreeMap<SocketKey, HeldSocket>> {
+fn table() -> MutexGuard<'static, BTreeMap<SocketKey, KeptSocket>> {
     TABLE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -158,7 +158,7 @@ fn changed() {
 /// Starts to hold sockets, beginning with those of the previous daemon. `on_change` must not block.
 pub fn enable(inherited: Vec<(SocketKey, OwnedFd)>, on_change: impl Fn() + Send + Sync + 'static) {
     for (key, socket) in inherited {
-        let entry = HeldSocket {
+        let entry = KeptSocket {
             socket: Arc::new(socket),
             unclaimed_since: Some(Instant::now()),
         };
@@ -169,7 +169,7 @@ pub fn enable(inherited: Vec<(SocketKey, OwnedFd)>, on_change: impl Fn() + Send 
 
 /// Returns a copy of the table.
 #[must_use]
-pub fn snapshot() -> BTreeMap<SocketKey, HeldSocket> {
+pub fn snapshot() -> BTreeMap<SocketKey, KeptSocket> {
     table().clone()
 }
 
@@ -198,7 +198,7 @@ where
         Some(held) => held,
         None => {
             let held = Arc::new(bind_in_place_of_unclaimed(&key, bind)?.into());
-            let entry = HeldSocket {
+            let entry = KeptSocket {
                 socket: Arc::clone(&held),
                 unclaimed_since: None,
             };
@@ -266,7 +266,7 @@ fn bind_in_place_of_unclaimed<S>(
 
 /// Stops holding the unclaimed sockets that `is_obsolete` selects, and returns them. Its second
 /// argument is how long the socket has been unclaimed.
-pub fn release(is_obsolete: impl Fn(&SocketKey, Duration) -> bool) -> Vec<(SocketKey, HeldSocket)> {
+pub fn release(is_obsolete: impl Fn(&SocketKey, Duration) -> bool) -> Vec<(SocketKey, KeptSocket)> {
     let released: Vec<_> = table()
         .extract_if(.., |key, entry| {
             entry

@@ -283,13 +283,7 @@ pub async fn negotiate(
     let (mut link, version) = parameters.open(stream, min..=max).await?;
 
     if version == STREAM {
-        link.reader.fill_in_time(size_of::<u64>()).await?;
-        let ticket = link
-            .reader
-            .buffer
-            .first_chunk()
-            .copied()
-            .unwrap_or_default();
+        let ticket = link.reader.peek_in_time().await?;
         return Ok((link, HandshakeOutcome::Stream(u64::from_be_bytes(ticket))));
     }
 
@@ -422,9 +416,9 @@ impl<'a> HandshakeParameters<'a> {
             Some((pair, _)) => [[FLAG_ENCRYPTED].as_slice(), &pair.public()].concat(),
         };
         writer.write(&flag_and_key).await.map_err(ended)?;
-        reader.fill_in_time(1).await.map_err(ended)?;
+        let [flag] = reader.peek_in_time().await.map_err(ended)?;
+        reader.buffer.clear();
 
-        let flag = reader.buffer.pop().unwrap_or(FLAG_PLAIN);
         check_flag(flag, self.secret.is_some()).map_err(|error| match error {
             FlagError::Plain => differs(&error, "has no password, but this host has one"),
             FlagError::Encrypted => differs(&error, "has a password, but this host has none"),
@@ -435,8 +429,7 @@ impl<'a> HandshakeParameters<'a> {
             return Ok(None);
         };
 
-        reader.fill_in_time(PUBLIC_KEY).await?;
-        let theirs = reader.buffer.first_chunk().copied().unwrap_or_default();
+        let theirs = reader.peek_in_time::<PUBLIC_KEY>().await?;
         reader.buffer.clear();
 
         let derive = |password| {

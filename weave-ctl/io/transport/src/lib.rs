@@ -212,6 +212,13 @@ impl Reader {
         })
     }
 
+    /// Like [`Self::fill_in_time`], but returns the first `N` bytes. They stay in `buffer`.
+    async fn peek_in_time<const N: usize>(&mut self) -> Result<[u8; N], TransportError> {
+        self.fill_in_time(N).await?;
+        let bytes = self.buffer.first_chunk().copied();
+        bytes.ok_or_else(|| TransportError::Ended("unexpected EOF".to_owned()))
+    }
+
     /// Reads without a deadline until `buffer` contains `length` bytes. Returns false if the stream
     /// ends first.
     async fn fill(&mut self, length: usize) -> io::Result<bool> {

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
-use weave_membership::roster::{AdmissionRefusal, Applicant, Credentials, Hex, Roster, SecretKey};
+use weave_membership::roster::{
+    AdmissionRefusal, Applicant, Credentials, Fingerprint, Hex, Roster, SecretKey,
+};
 use weave_membership::tls::{client_config, provider};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::{DIALECT, KEYS, STREAM, header};
@@ -97,8 +99,8 @@ fn the_recorded_sample_of_joining_is_only_extended() {
 
     let mut sample = Sample::open(&format!("protocol-{}/joining", DIALECT.1));
     let token = weave_membership::roster::token::JoinToken {
-        cluster: Hex([1; 16]),
-        issuer: Hex([2; 16]),
+        cluster: Fingerprint::from_bytes([1; 16]),
+        issuer: Fingerprint::from_bytes([2; 16]),
         secret: Hex([3; 16]),
         addresses: Vec::new(),
         settings: Vec::new(),

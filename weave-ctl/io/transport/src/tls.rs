@@ -39,11 +39,18 @@ pub(crate) enum Hello {
     Refused(AdmissionRefusal, Vec<String>),
 }
 
+impl Hello {
+    fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self)
+            .unwrap_or_else(|error| unreachable!("a hello has a JSON form: {error}"))
+    }
+}
+
 /// Encodes the answer to a `Hello::Join`.
 #[must_use]
 pub fn join_answer(result: Result<Vec<String>, AdmissionRefusal>) -> Vec<u8> {
     let hello = result.map_or_else(|why| Hello::Refused(why, Vec::new()), Hello::Joined);
-    serde_json::to_vec(&hello).unwrap_or_default()
+    hello.encode()
 }
 
 /// Derives the key of the overlays.
@@ -108,9 +115,7 @@ pub(crate) async fn encrypt(
 }
 
 async fn send(writer: &mut Writer, hello: &Hello) -> Result<(), TransportError> {
-    writer
-        .send(&serde_json::to_vec(hello).unwrap_or_default())
-        .await
+    writer.send(&hello.encode()).await
 }
 
 async fn receive(reader: &mut Reader, max: usize) -> Result<Hello, HandshakeFailure> {
@@ -165,9 +170,9 @@ pub(crate) async fn authenticate(
                 // The admission that this host has signed stands for the token.
                 Err(AdmissionRefusal::Expired)
                     if direction == Direction::Inbound
-                        && let Some((lessor, token, host)) =
+                        && let Some((lease_server, token, host)) =
                             roster.expired_admission(key, &chain)
-                        && lessor == ours.key.public() =>
+                        && lease_server == ours.key.public() =>
                 {
                     return Ok(RemoteRole::Applicant(key, token, host));
                 }

@@ -64,7 +64,8 @@ pub struct Cluster {
     /// Whether only keys count. Until then the password does too.
     pub locked: bool,
     /// Reason why this host takes no part, with the remedy.
-    pub shut_out: Option<String>,
+    #[serde(rename = "ShutOut")]
+    pub exclusion: Option<String>,
     /// Lease of this host, if it is ephemeral.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseStatus>,
@@ -83,7 +84,7 @@ impl Cluster {
     pub fn lessees_of(&self, key: &str) -> Vec<String> {
         self.hosts
             .iter()
-            .filter(|host| host.lessor.as_deref() == Some(key))
+            .filter(|host| host.lease_server.as_deref() == Some(key))
             .map(|host| host.nick_name.clone())
             .collect()
     }
@@ -109,7 +110,7 @@ pub struct RefusedResource {
 #[serde(rename_all = "PascalCase")]
 pub struct LeaseStatus {
     /// Nickname of the admin that renews the lease.
-    pub lessor: String,
+    pub lease_server: String,
     /// Absence after which the host is removed.
     pub absence_seconds: u64,
     /// Time until the host's containers are disconnected; 0 while they are.
@@ -128,7 +129,7 @@ pub struct Host {
     pub role: Role,
     /// Key of the admin that renews its lease, if it is an ephemeral member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lessor: Option<String>,
+    pub lease_server: Option<String>,
     /// Projects to which it is limited; empty for no limit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub projects: Vec<String>,

@@ -91,15 +91,15 @@ impl Report {
             .cluster
             .as_ref()
             .and_then(|cluster| cluster.lease.as_ref());
-        let lessor = lease.map_or("its admin", |lease| &lease.lessor);
+        let lease_server = lease.map_or("its admin", |lease| &lease.lease_server);
 
         let for_peer = |reason: String| (reason, true);
         let for_now = |reason: String| (reason, false);
         match (vote, claim) {
             _ if has_lost_data => for_peer(format!("this host has no address ring. {DATA_LOST}")),
-            _ if ipam.withheld => {
-                for_peer(format!("this ephemeral host has no lease from {lessor}"))
-            }
+            _ if ipam.withheld => for_peer(format!(
+                "this ephemeral host has no lease from {lease_server}"
+            )),
             // The vote has no quorum until it begins.
             (Some((0, _)), _) => for_peer(format!(
                 "{undivided}: the vote on that waits for the other hosts"

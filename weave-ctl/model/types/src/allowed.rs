@@ -46,7 +46,7 @@ impl AllowedAddresses {
 
     /// Returns all hosts that may use an address.
     #[must_use]
-    pub fn holders(&self, address: IpAddr) -> BTreeSet<PeerName> {
+    pub fn users(&self, address: IpAddr) -> BTreeSet<PeerName> {
         self.grants
             .iter()
             .filter(|(_, prefix)| prefix.contains(address))

@@ -231,7 +231,7 @@ impl From<NetworkName> for NetworkSpec {
 /// Reason why a host keeps a network. A network exists while any host has a holder of it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum NetworkHolder {
+pub enum NetworkReference {
     /// `weave network create`, until `weave network rm`.
     User,
     /// A network of the host's Docker engine, with a key of up to 160 bytes by which the plugin
@@ -261,7 +261,7 @@ pub enum NetworkStanding {
 pub struct NetworkUser {
     pub peer: PeerName,
     pub nickname: String,
-    pub holders: BTreeSet<NetworkHolder>,
+    pub holders: BTreeSet<NetworkReference>,
 }
 
 /// Network with what the cluster knows about it.
@@ -274,7 +274,7 @@ pub struct NetworkEntry {
     /// Hosts that use the network, including this one and those that are unreachable.
     pub users: Vec<NetworkUser>,
     /// Holders on this host.
-    pub local: BTreeSet<NetworkHolder>,
+    pub local: BTreeSet<NetworkReference>,
 }
 
 impl NetworkEntry {
@@ -470,7 +470,7 @@ mod tests {
         name: &str,
         subnet: &str,
         state: NetworkStanding,
-        local: &[NetworkHolder],
+        local: &[NetworkReference],
     ) -> NetworkEntry {
         NetworkEntry {
             network: Network {
@@ -512,7 +512,10 @@ mod tests {
 
     #[test]
     fn a_blocked_network_is_in_force_only_on_its_own_hosts() {
-        for (local, expected) in [(&[][..], "old"), (&[NetworkHolder::Addresses][..], "new")] {
+        for (local, expected) in [
+            (&[][..], "old"),
+            (&[NetworkReference::Addresses][..], "new"),
+        ] {
             let old = entry("old", "10.40.0.0/22", NetworkStanding::Active, &[]);
             let new = entry("new", "10.40.1.0/24", NetworkStanding::Blocked, local);
             let networks = Networks::new(None, None, vec![old, new]);

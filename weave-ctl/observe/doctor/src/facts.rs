@@ -60,7 +60,7 @@ pub struct HostFacts {
     /// Addresses that Docker containers have tried to reach in vain.
     pub failed_attempts: Vec<FailedAttempt>,
     /// Containers of this host, by address.
-    pub holders: BTreeMap<IpAddr, AddressHolderFacts>,
+    pub owners: BTreeMap<IpAddr, AddressOwnerFacts>,
     /// Docker containers that need a port of WeaveDNS.
     pub dns_conflicts: DnsConflicts,
     /// Running containers of Compose that keep data on this host.
@@ -99,7 +99,7 @@ pub struct RouteOverlap {
 
 /// Container that has an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AddressHolderFacts {
+pub struct AddressOwnerFacts {
     pub name: String,
     /// Whether its runtime asks for the addresses, so that only a restart gives it new ones.
     pub needs_restart: bool,

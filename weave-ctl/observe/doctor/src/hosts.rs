@@ -75,18 +75,18 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         return Vec::new();
     };
 
-    let shut_out = cluster.shut_out.iter().map(|why| {
+    let exclusion = cluster.exclusion.iter().map(|why| {
         Finding::problem(FindingCode::NotAMember, why.clone())
             .why("no other host exchanges traffic with this one")
     });
     let lease = match &cluster.lease {
-        Some(lease) if cluster.shut_out.is_none() => overdue_lease(view, lease),
+        Some(lease) if cluster.exclusion.is_none() => overdue_lease(view, lease),
         _ => None,
     };
 
-    shut_out
+    exclusion
         .chain(lease)
-        .chain(absent_lessors(cluster))
+        .chain(absent_lease_servers(cluster))
         .chain(missing_grants(view, cluster))
         .chain(
             cluster
@@ -128,8 +128,8 @@ fn missing_grants(view: &CheckInput<'_>, cluster: &Cluster) -> Option<Finding> {
 
     // Containers that still have a revoked host's addresses only need a restart, so don't suggest a
     // permanent grant.
-    let mut holders = view.facts.holders.keys();
-    if holders.any(|address| view.is_of_revoked_host(*address)) {
+    let mut owners = view.facts.owners.keys();
+    if owners.any(|address| view.is_of_revoked_host(*address)) {
         return Some(finding.run(RESTART_EARLIER_CONTAINERS));
     }
 
@@ -142,7 +142,7 @@ fn missing_grants(view: &CheckInput<'_>, cluster: &Cluster) -> Option<Finding> {
 
 /// Reports the admins that are unreachable although other hosts have leases from them. Those hosts
 /// report that themselves.
-fn absent_lessors(cluster: &Cluster) -> Vec<Finding> {
+fn absent_lease_servers(cluster: &Cluster) -> Vec<Finding> {
     let mut found = Vec::new();
     let is_permanent = cluster.lease.is_none();
     for admin in cluster.hosts.iter().filter(|host| host.role == Role::Admin) {
@@ -166,15 +166,15 @@ fn absent_lessors(cluster: &Cluster) -> Vec<Finding> {
 }
 
 fn overdue_lease(view: &CheckInput<'_>, lease: &LeaseStatus) -> Option<Finding> {
-    let lessor = &lease.lessor;
+    let lease_server = &lease.lease_server;
     let finding = match lease.seconds_left {
         0 => Finding::problem(
             FindingCode::NoLease,
-            format!("this ephemeral host has no lease from {lessor}"),
+            format!("this ephemeral host has no lease from {lease_server}"),
         ),
         left if left < lease.absence_seconds / 2 => {
             let what = format!(
-                "{lessor} does not renew the lease of this ephemeral host, which ends in {}",
+                "{lease_server} does not renew the lease of this ephemeral host, which ends in {}",
                 seconds(left)
             );
             Finding::warning(FindingCode::NoLease, what)
@@ -184,7 +184,7 @@ fn overdue_lease(view: &CheckInput<'_>, lease: &LeaseStatus) -> Option<Finding> 
 
     let finding = finding
         .why("without a lease its containers are disconnected, because other hosts may get their addresses")
-        .run(format!("start weave on {lessor}, or restore the connection to it; this host then continues by itself"))
+        .run(format!("start weave on {lease_server}, or restore the connection to it; this host then continues by itself"))
         .run("if 'weave status connections' shows that the token is refused: weave reset, and weave join with a new one");
 
     let process = view.report.process.as_ref();

@@ -108,7 +108,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             found.extend(check(&view));
             // If this host is shut out of the cluster, all later findings would follow from that,
             // and give the wrong advice.
-            if matches!(&report.cluster, Some(cluster) if cluster.shut_out.is_some()) {
+            if matches!(&report.cluster, Some(cluster) if cluster.exclusion.is_some()) {
                 break;
             }
         }

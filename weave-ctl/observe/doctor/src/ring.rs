@@ -76,7 +76,7 @@ fn lost_addresses(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) 
         let holder = address
             .parse()
             .ok()
-            .and_then(|ip| view.facts.holders.get(&ip));
+            .and_then(|ip| view.facts.owners.get(&ip));
         let ident = holder.map_or(&lost.ident, |holder| &holder.name);
 
         let owner = format!("{}({})", lost.peer, lost.nickname);

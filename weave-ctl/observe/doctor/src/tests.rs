@@ -1025,11 +1025,11 @@ fn a_grant_is_not_the_first_advice_while_a_revoked_host_has_addresses() {
         let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two], "Refused": [refused]});
 
         let mut facts = host();
-        let holder = facts::AddressHolderFacts {
+        let holder = facts::AddressOwnerFacts {
             name: "web".to_owned(),
             needs_restart: true,
         };
-        facts.holders.insert([10, 32, 4, 1].into(), holder);
+        facts.owners.insert([10, 32, 4, 1].into(), holder);
 
         let changes = [
             ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
@@ -1048,7 +1048,7 @@ fn a_grant_is_not_the_first_advice_while_a_revoked_host_has_addresses() {
 fn an_absent_admin_is_reported_with_the_hosts_that_have_leases_from_it() {
     for (last_seen, is_reported) in [(0, false), (70, true)] {
         let admin = json!({"NickName": "two", "Name": TWO, "Key": "aa", "Role": "admin", "Addresses": [], "LastSeenSeconds": last_seen});
-        let lessee = json!({"NickName": "job", "Name": "", "Key": "bb", "Role": "ephemeral", "Lessor": "aa", "Addresses": []});
+        let lessee = json!({"NickName": "job", "Name": "", "Key": "bb", "Role": "ephemeral", "LeaseServer": "aa", "Addresses": []});
         let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [admin, lessee]});
 
         let found = with(&[("/Cluster", cluster)], &host());

@@ -396,7 +396,7 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
     let names = dns_names(report);
     let mut found = BTreeMap::<(End, &str), Vec<IpAddr>>::new();
 
-    let known: BTreeSet<_> = world.holders.keys().chain(names.keys()).collect();
+    let known: BTreeSet<_> = world.owners.keys().chain(names.keys()).collect();
     for address in known {
         let (name, origin) = names
             .get(address)

@@ -93,7 +93,7 @@ impl ClusterView {
 
     /// Returns the container that has an address.
     #[must_use]
-    pub fn holder(&self, address: IpAddr) -> Option<&Container> {
+    pub fn owner(&self, address: IpAddr) -> Option<&Container> {
         self.containers()
             .find(|container| container.has_address(address))
     }

@@ -105,7 +105,7 @@ impl ClusterView {
         call: &ServiceCall,
         client: &Container,
     ) -> Result<Vec<SocketAddr>, BrokenService> {
-        let node_of = |address| match self.holder(address) {
+        let node_of = |address| match self.owner(address) {
             Some(pod) => Some(&pod.host),
             None => Some(&self.kubernetes.as_ref()?.node(address)?.0.name),
         };
@@ -209,7 +209,7 @@ impl ClusterView {
         let is_server = |backend: &SocketAddr| {
             backend.port() == aggregate.port.number
                 && self
-                    .holder(backend.ip())
+                    .owner(backend.ip())
                     .is_some_and(|pod| pod.end == aggregate.to)
         };
         let leads_there = |node_port: &NodePort| {
@@ -270,7 +270,7 @@ impl ClusterView {
 
     /// Returns the end of an aggregate that has this address now.
     fn end_at(&self, directory: &ClusterDirectory, address: IpAddr) -> End {
-        let end = self.holder(address).map_or_else(
+        let end = self.owner(address).map_or_else(
             || End::named(Kind::Outside, &address),
             |pod| pod.end.clone(),
         );

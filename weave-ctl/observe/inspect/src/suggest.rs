@@ -17,7 +17,7 @@ use serde_json::json;
 use weave_common::policy::TCP;
 use weave_policy::domains::{NameResolution, is_metadata, is_public};
 use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
-use weave_policy::world::{AddressHolder, World};
+use weave_policy::world::{AddressOwner, World};
 use weave_policy::{PolicyError, yaml};
 
 use crate::merge::some_of;
@@ -408,7 +408,7 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
             labels: end.all_labels(),
             ..Workload::default()
         });
-        world.set_holder(&[address], Some(&AddressHolder { workload, instance }));
+        world.set_owner(&[address], Some(&AddressOwner { workload, instance }));
     }
 
     let mut world = world.finish();

@@ -22,7 +22,7 @@ use weave_node_handle::{AllocateOptions, NodeHandle};
 use weave_reconciler::HostHandle;
 use weave_store::Store;
 use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
-use weave_types::network::{NetworkHolder, NetworkName, NetworkSpec};
+use weave_types::network::{NetworkName, NetworkReference, NetworkSpec};
 
 use crate::{Endpoints, EndpointsState, Error, Record};
 
@@ -135,7 +135,7 @@ impl ControlPlane {
             ..NetworkSpec::from(name.clone())
         };
         Ok(node
-            .hold_network(spec, NetworkHolder::Addresses)
+            .acquire_network(spec, NetworkReference::Addresses)
             .await?
             .subnet)
     }

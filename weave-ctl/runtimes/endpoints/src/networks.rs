@@ -117,7 +117,7 @@ impl Record {
 mod tests {
     use std::collections::BTreeSet;
 
-    use weave_types::network::{Network, NetworkEntry, NetworkHolder};
+    use weave_types::network::{Network, NetworkEntry, NetworkReference};
 
     use super::*;
 
@@ -132,7 +132,7 @@ mod tests {
             state,
             created: 0,
             users: Vec::new(),
-            local: BTreeSet::from([NetworkHolder::Addresses]),
+            local: BTreeSet::from([NetworkReference::Addresses]),
         };
         Networks::new("10.40.0.0/13".parse().ok(), None, vec![entry])
     }

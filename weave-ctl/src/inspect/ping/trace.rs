@@ -273,7 +273,7 @@ impl<'a> ConnectionTrace<'a> {
 
         targets.truncate(1);
         if let Some(first) = targets.first() {
-            let server = self.view.holder(*first).cloned();
+            let server = self.view.owner(*first).cloned();
             return self
                 .follow(&PingPair {
                     server,

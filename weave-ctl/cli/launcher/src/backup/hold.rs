@@ -87,7 +87,7 @@ async fn wait(env: &Env) -> Result<Option<RestoreProgress>, Failure> {
 
     loop {
         let report = env.client().report().await?;
-        if let Some(why) = report.cluster.and_then(|cluster| cluster.shut_out) {
+        if let Some(why) = report.cluster.and_then(|cluster| cluster.exclusion) {
             bail!("ERROR: {why}");
         }
         let Some(hold) = report.process.unwrap_or_default().restore else {

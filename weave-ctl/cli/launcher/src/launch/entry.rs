@@ -128,7 +128,7 @@ fn running_cluster(env: &Env) -> Result<Option<hosts::Cluster>, Failure> {
     let cluster = block_on(env.client().report())?.cluster;
     match cluster
         .as_ref()
-        .and_then(|cluster| cluster.shut_out.as_ref())
+        .and_then(|cluster| cluster.exclusion.as_ref())
     {
         Some(why) => Err(failure!("ERROR: {why}")),
         None => Ok(cluster),
@@ -219,7 +219,7 @@ fn check_lease(env: &Env) -> Outcome {
             bail!(
                 "This ephemeral host has joined before, but gets no lease from {}. 'weave doctor' says why. To join with \
                  another token, run 'weave reset', and then this command again.",
-                lease.lessor
+                lease.lease_server
             );
         }
         std::thread::sleep(LEASE_POLL);

@@ -114,7 +114,7 @@ pub struct Delegations {
 }
 
 fn key_of(digest: Digest) -> u64 {
-    u64::from_be_bytes(digest.0.first_chunk().copied().unwrap_or_default()) | DELEGATION_BIT
+    u64::from_be_bytes(digest.prefix()) | DELEGATION_BIT
 }
 
 /// Returns the authority that a line has; `None` if it does not count.

@@ -26,20 +26,20 @@ pub struct Assignment {
     pub owner: PeerName,
     pub version: u64,
     /// Admin that takes the range over when the lease of its ephemeral owner has ended.
-    pub lessor: Option<PeerName>,
+    pub lease_server: Option<PeerName>,
 }
 
-/// An [`Assignment`] in JSON: first address, size, owner, version, lessor.
+/// An [`Assignment`] in JSON: first address, size, owner, version, lease server.
 type Fields = (Address, u32, PeerName, u64, Option<PeerName>);
 
 impl From<Fields> for Assignment {
-    fn from((start, size, owner, version, lessor): Fields) -> Self {
+    fn from((start, size, owner, version, lease_server): Fields) -> Self {
         let range = span(start, start.saturating_add(size));
         Self {
             range,
             owner,
             version,
-            lessor,
+            lease_server,
         }
     }
 }
@@ -51,7 +51,7 @@ impl From<Assignment> for Fields {
             assignment.range.size(),
             assignment.owner,
             assignment.version,
-            assignment.lessor,
+            assignment.lease_server,
         )
     }
 }

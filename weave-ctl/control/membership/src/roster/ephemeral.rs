@@ -28,7 +28,7 @@ pub struct LeaseTerms {
 pub struct Lease {
     pub terms: LeaseTerms,
     /// Admin that has signed it.
-    pub lessor: PublicKey,
+    pub lease_server: PublicKey,
 }
 
 impl Lease {
@@ -52,7 +52,7 @@ impl SignedStatement {
 
         Some(Lease {
             terms: ephemeral?,
-            lessor: self.by,
+            lease_server: self.by,
         })
     }
 
@@ -112,13 +112,13 @@ impl Roster {
     pub fn lessees(&self, admin: PublicKey) -> impl Iterator<Item = (PublicKey, Lease)> {
         let members = self.hosts.iter().filter(|(_, host)| host.is_member());
         let leases = members.filter_map(|(key, host)| Some((*key, host.lease?)));
-        leases.filter(move |(_, lease)| lease.lessor == admin)
+        leases.filter(move |(_, lease)| lease.lease_server == admin)
     }
 
-    /// Returns the lessor of a host, if that is ephemeral.
+    /// Returns the lease server of a host, if that is ephemeral.
     #[must_use]
-    pub fn lessor_of(&self, host: &RosterHost) -> Option<&RosterHost> {
-        self.hosts.get(&host.lease?.lessor)
+    pub fn lease_server_of(&self, host: &RosterHost) -> Option<&RosterHost> {
+        self.hosts.get(&host.lease?.lease_server)
     }
 
     /// Returns a number above all that an admin has used.
@@ -147,7 +147,7 @@ record.by == admin && matches!(&record.statement, RosterStatement::Admit { key, 
     }
 
     /// Finds the expired admission of a key among the lines that its host presents. Returns the
-    /// lessor, the ID of the token and the names of the host.
+    /// lease server, the ID of the token and the names of the host.
     #[must_use]
     pub fn expired_admission(
         &self,

@@ -7,6 +7,7 @@ use data_encoding::HEXLOWER;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
+use weave_mesh::signing::Signature;
 use zeroize::Zeroizing;
 
 /// Bytes that are written as lower-case hexadecimal digits.
@@ -14,11 +15,78 @@ use zeroize::Zeroizing;
 pub struct Hex<const N: usize>(pub [u8; N]);
 
 /// Public key of a host, or of a cluster's recovery key.
-pub type PublicKey = Hex<32>;
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PublicKey(Hex<32>);
+
 /// SHA-256 hash of a signed line.
-pub type Digest = Hex<32>;
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Digest(Hex<32>);
+
 /// First half of the SHA-256 hash of a public key or of a token's secret.
-pub type Fingerprint = Hex<16>;
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Fingerprint(Hex<16>);
+
+/// Implements the conversions to and from bytes and text for a newtype of [`Hex`].
+macro_rules! impl_hex_newtype {
+    ($name:ident, $length:literal) => {
+        impl $name {
+            /// Creates the value from its bytes.
+            #[must_use]
+            pub const fn from_bytes(bytes: [u8; $length]) -> Self {
+                Self(Hex(bytes))
+            }
+
+            /// Returns the bytes of the value.
+            #[must_use]
+            pub const fn as_bytes(&self) -> &[u8; $length] {
+                let Self(Hex(bytes)) = self;
+                bytes
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Display::fmt(&self.0, f)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Debug::fmt(&self.0, f)
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = NotHex;
+
+            fn from_str(text: &str) -> Result<Self, NotHex> {
+                text.parse().map(Self)
+            }
+        }
+    };
+}
+
+impl_hex_newtype!(PublicKey, 32);
+impl_hex_newtype!(Digest, 32);
+impl_hex_newtype!(Fingerprint, 16);
+
+impl Digest {
+    /// Returns the SHA-256 hash of `bytes`.
+    #[must_use]
+    pub fn hash_of(bytes: &[u8]) -> Self {
+        Self::from_bytes(Sha256::digest(bytes).into())
+    }
+
+    /// Returns the first `N` bytes of the hash. More than 32 do not compile.
+    #[must_use]
+    pub fn prefix<const N: usize>(&self) -> [u8; N] {
+        const { assert!(N <= 32, "a SHA-256 hash has 32 bytes") };
+        std::array::from_fn(|index| self.as_bytes()[index])
+    }
+}
 
 /// A text is not the expected number of hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -29,18 +97,13 @@ impl<const N: usize> Hex<N> {
     /// Returns the first `N` bytes, at most 32, of the SHA-256 hash of `bytes`.
     #[must_use]
     pub fn hash_of(bytes: &[u8]) -> Self {
-        Self(
-            Sha256::digest(bytes)
-                .first_chunk()
-                .copied()
-                .unwrap_or([0; N]),
-        )
+        Self(Digest::hash_of(bytes).prefix())
     }
 
     /// Returns the hash of the bytes.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
-        Hex::hash_of(&self.0)
+        Fingerprint(Hex::hash_of(&self.0))
     }
 }
 
@@ -61,7 +124,9 @@ impl<const N: usize> FromStr for Hex<N> {
     type Err = NotHex;
 
     fn from_str(text: &str) -> Result<Self, NotHex> {
-        let bytes = HEXLOWER.decode(text.as_bytes()).unwrap_or_default();
+        let bytes = HEXLOWER
+            .decode(text.as_bytes())
+            .map_err(|_| NotHex(2 * N))?;
         bytes.try_into().map(Self).map_err(|_| NotHex(2 * N))
     }
 }
@@ -90,7 +155,7 @@ pub enum SignaturePurpose {
     Enrolment,
     /// Proof of a host's key on a connection that was made with a password.
     Connection,
-    /// Message between an ephemeral host and its lessor.
+    /// Message between an ephemeral host and its lease server.
     Lease,
     /// Question whether a revocation is in force, or its answer.
     Confirmation,
@@ -124,17 +189,23 @@ impl SignaturePurpose {
             .1
             .parse()
             .ok()?;
-        let signature: Hex<64> = signature.parse().ok()?;
+        let Hex(signature) = signature.parse().ok()?;
 
-        key.verifies(self.message(signed).as_bytes(), &signature.0)
+        key.verifies(self.message(signed).as_bytes(), &Signature(signature))
             .then_some(key)
     }
 }
 
 impl PublicKey {
-    pub(crate) fn verifies(&self, message: &[u8], signature: &[u8; 64]) -> bool {
-        UnparsedPublicKey::new(&ED25519, self.0)
-            .verify(message, signature)
+    /// Returns the fingerprint of the key.
+    #[must_use]
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.0.fingerprint()
+    }
+
+    pub(crate) fn verifies(&self, message: &[u8], signature: &Signature) -> bool {
+        UnparsedPublicKey::new(&ED25519, self.as_bytes())
+            .verify(message, &signature.0)
             .is_ok()
     }
 }
@@ -159,10 +230,12 @@ fn key_pair(seed: &[u8; 32]) -> Ed25519KeyPair {
 /// Takes 32 random bytes.
 impl From<Hex<32>> for SecretKey {
     fn from(Hex(seed): Hex<32>) -> Self {
-        let public = key_pair(&seed).public_key().as_ref().try_into();
+        let mut public = [0; 32];
+        public.copy_from_slice(key_pair(&seed).public_key().as_ref());
+
         Self {
             seed: Zeroizing::new(seed),
-            public: Hex(public.unwrap_or_default()),
+            public: PublicKey::from_bytes(public),
         }
     }
 }
@@ -188,18 +261,23 @@ impl SecretKey {
 
     /// Encodes a value as one line of JSON, with the further members `by` and `signature`. The
     /// value must be a structure with at least one field.
+    ///
+    /// # Panics
+    /// If JSON cannot represent the type of `value`, such as a map whose keys are tuples.
     #[must_use]
     pub fn sign(&self, purpose: SignaturePurpose, value: &impl Serialize) -> String {
-        let mut signed = serde_json::to_string(value).unwrap_or_default();
+        let mut signed = serde_json::to_string(value)
+            .unwrap_or_else(|error| unreachable!("signed types have a JSON form: {error}"));
         signed.pop();
         signed += &format!("{SIGNER}{}\"", self.public);
-        let signature = Hex(self.sign_bytes(purpose.message(&signed).as_bytes()));
+        let signature = Hex(self.sign_bytes(purpose.message(&signed).as_bytes()).0);
         format!("{signed}{SIGNATURE}{signature}\"}}")
     }
 
-    pub(crate) fn sign_bytes(&self, message: &[u8]) -> [u8; 64] {
-        let signature = key_pair(&self.seed).sign(message);
-        signature.as_ref().try_into().unwrap_or([0; 64])
+    pub(crate) fn sign_bytes(&self, message: &[u8]) -> Signature {
+        let mut signature = [0; Signature::SIZE];
+        signature.copy_from_slice(key_pair(&self.seed).sign(message).as_ref());
+        Signature(signature)
     }
 }
 

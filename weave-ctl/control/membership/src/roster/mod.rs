@@ -161,7 +161,7 @@ impl SignedStatement {
 
         Some(Self {
             line: line.to_owned(),
-            digest: Hex::hash_of(line.as_bytes()),
+            digest: Digest::hash_of(line.as_bytes()),
             by,
             statement,
         })
@@ -198,7 +198,7 @@ fn size<'a>(records: impl IntoIterator<Item = &'a Arc<SignedStatement>>) -> usiz
 
 /// Returns the key of a line in the gossip channel.
 fn gossip_key(line: &str) -> u64 {
-    u64::from_be_bytes(Hex::hash_of(line.as_bytes()).0)
+    u64::from_be_bytes(Digest::hash_of(line.as_bytes()).prefix())
 }
 
 /// Role of a host that was admitted at some time.

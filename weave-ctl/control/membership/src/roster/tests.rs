@@ -58,7 +58,7 @@ fn plus_all(roster: &Roster, lines: &[String]) -> Roster {
 /// Returns a revocation by admin 2 that takes much room, because it lists 8000 records to keep.
 fn large_revocation(number: u8) -> String {
     let keeps = (0..8000_u32)
-        .map(|n| Hex::hash_of(&n.to_be_bytes()))
+        .map(|n| Digest::hash_of(&n.to_be_bytes()))
         .collect();
     secret(2).sign(
         SignaturePurpose::Roster,
@@ -131,7 +131,10 @@ fn a_nickname_that_is_too_long_or_controls_a_terminal_is_refused() {
 
 #[test]
 fn debug_output_shows_only_the_start_of_a_key() {
-    assert_eq!(format!("{:?}", Hex([0xab; 32])), "abababab…");
+    assert_eq!(
+        format!("{:?}", PublicKey::from_bytes([0xab; 32])),
+        "abababab…"
+    );
 }
 
 #[test]
@@ -370,7 +373,7 @@ fn a_token_is_refused_unless_it_is_complete() {
     let token = |address: &str| JoinToken {
         cluster: hash,
         issuer: hash,
-        secret: hash,
+        secret: Hex(*hash.as_bytes()),
         addresses: vec![address.to_owned(), "[::1]:1".to_owned()],
         settings: Vec::new(),
     };
@@ -481,7 +484,7 @@ fn a_chosen_peer_name_brings_only_the_addresses_of_a_host_with_the_same_rights()
     let roster = plus(&before, &[&revoke(&before, 1, 2), &revoke(&before, 1, 3)]);
     let inherits = |is_admin, project: Option<&str>| {
         let invitation = Invitation {
-            id: Hex::hash_of(b"token"),
+            id: Fingerprint::from_bytes(Digest::hash_of(b"token").prefix()),
             uses: 1,
             expires: 0,
             is_admin,

@@ -64,7 +64,12 @@ impl JoinToken {
     /// Returns the token as the text that `weave join` takes. It contains the secret.
     #[must_use]
     pub fn encode(&self) -> String {
-        let mut body = [self.cluster.0, self.issuer.0, self.secret.0].concat();
+        let mut body = [
+            *self.cluster.as_bytes(),
+            *self.issuer.as_bytes(),
+            self.secret.0,
+        ]
+        .concat();
         body.extend(self.addresses.join(",").bytes());
         body.extend(self.settings_text().bytes());
         let checksum = Hex::<3>::hash_of(&body).0;
@@ -90,8 +95,8 @@ impl JoinToken {
         let is_valid =
             addresses.len() <= MAX_ADDRESSES && addresses.iter().all(|address| is_address(address));
         (is_valid && Hex::hash_of(body).0 == *checksum).then_some(Self {
-            cluster: Hex(*cluster),
-            issuer: Hex(*issuer),
+            cluster: Fingerprint::from_bytes(*cluster),
+            issuer: Fingerprint::from_bytes(*issuer),
             secret: Hex(*secret),
             addresses,
             settings: settings.collect::<Option<_>>()?,

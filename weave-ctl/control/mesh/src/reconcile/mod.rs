@@ -135,12 +135,8 @@ pub fn hash(bytes: &[u8]) -> u64 {
 /// the place of another.
 #[must_use]
 pub fn strong_hash(bytes: &[u8]) -> u64 {
-    u64::from_be_bytes(
-        Sha256::digest(bytes)
-            .first_chunk()
-            .copied()
-            .unwrap_or_default(),
-    )
+    let hash: [u8; 32] = Sha256::digest(bytes).into();
+    u64::from_be_bytes(std::array::from_fn(|index| hash[index]))
 }
 
 /// Returns the bucket of a key. `buckets` is a power of two.

@@ -10,7 +10,7 @@ use weave_mesh::outgoing::has_local_state;
 use super::{Node, NodeStage};
 use crate::addresses::{AnswerTiming, HostAllocator};
 use crate::parts::NodeGossip;
-use crate::saving::{AfterSaveAction, HeldOutput};
+use crate::saving::{AfterSaveAction, DeferredOutput};
 use crate::{ConnectionCommand, NodeOutput, RequestError, Save, SaveFailure, Time};
 
 impl Node {
@@ -20,7 +20,7 @@ impl Node {
         // Messages are encoded before the changes are taken, so that the save covers everything
         // they contain.
         let mut messages = self.take_messages(time);
-        let is_busy = self.saving.holds_output();
+        let is_busy = self.saving.defers_output();
 
         let mut addresses = self.gossip.parts.addresses.as_mut();
         let answers = addresses.as_deref_mut().map(HostAllocator::take_answers);
@@ -28,7 +28,7 @@ impl Node {
             if timing == AnswerTiming::BeforeSave {
                 self.out.push(NodeOutput::Answer(id, result))
             } else {
-                self.held.answers.push((id, result))
+                self.deferred.answers.push((id, result))
             }
         }
 
@@ -53,7 +53,7 @@ impl Node {
         }
 
         if !is_busy && changes.is_none() {
-            let mut held = std::mem::take(&mut self.held);
+            let mut held = std::mem::take(&mut self.deferred);
             held.messages.append(&mut messages);
             self.release(held);
             return self.pause_allocator();
@@ -67,7 +67,7 @@ impl Node {
         }
 
         if let Some(changes) = changes {
-            let held = std::mem::take(&mut self.held);
+            let held = std::mem::take(&mut self.deferred);
             self.saving
                 .start(Save::Addresses(changes), AfterSaveAction::Release(held));
         }
@@ -85,7 +85,7 @@ impl Node {
             while self.links.has_room(conn, messages.len() - first)
                 && let Some(body) = self.gossip.poll_send(time, conn)
             {
-                self.links.hold(time.now, conn, body.len());
+                self.links.count_deferred(time.now, conn, body.len());
                 messages.push((conn, body));
             }
         }
@@ -97,12 +97,12 @@ impl Node {
     fn send_or_hold(&mut self, time: Time, conn: ConnId, body: Vec<u8>) {
         if !NodeGossip::tells_of_addresses(self.identity.name, &body) {
             self.send(conn, body);
-        } else if self.links.holds_too_many(conn) {
+        } else if self.links.has_too_many_deferred(conn) {
             // Periodic gossip and repeated requests make up for the loss, as after a broken
             // connection.
             self.links.discard(time.now, conn);
         } else {
-            self.held.messages.push((conn, body));
+            self.deferred.messages.push((conn, body));
             self.links.mark_ready(conn);
         }
     }
@@ -113,7 +113,7 @@ impl Node {
         }
     }
 
-    fn release(&mut self, held: HeldOutput) {
+    fn release(&mut self, held: DeferredOutput) {
         for (id, result) in held.answers {
             self.out.push(NodeOutput::Answer(id, result));
         }
@@ -159,8 +159,8 @@ impl Node {
 
     /// Undoes the allocator's unsaved changes, and refuses all requests to it. Their clients repeat
     /// them, and those that need no disk then succeed.
-    fn roll_back(&mut self, time: Time, first: HeldOutput, on_disk: Option<PersistedIpam>) {
-        let second = std::mem::take(&mut self.held);
+    fn roll_back(&mut self, time: Time, first: DeferredOutput, on_disk: Option<PersistedIpam>) {
+        let second = std::mem::take(&mut self.deferred);
         let addresses = self.gossip.parts.addresses.as_mut();
         let waiting = addresses.map(|addresses| addresses.roll_back(on_disk));
         self.gossip.mesh.discard_unsent(CHANNEL);

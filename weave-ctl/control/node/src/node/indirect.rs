@@ -63,9 +63,9 @@ impl Node {
 
     /// Tells all peers if a neighbour is an older host, unless another peer has just done so or
     /// nothing is relayed.
-    pub(super) fn give_notice(&mut self, time: Time, occasion: NoticeTrigger) {
+    pub(super) fn give_notice(&mut self, time: Time, trigger: NoticeTrigger) {
         let mesh = &self.gossip.mesh;
-        let pause = match occasion {
+        let pause = match trigger {
             NoticeTrigger::Tick => TICK / 2,
             NoticeTrigger::Event => NOTICE_INTERVAL,
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use weave_ipam::allocator::Allocator;
-use weave_membership::lease::{LeaseMessage, Lessee, Lessor};
+use weave_membership::lease::{LeaseMessage, LeaseServer, Lessee};
 use weave_membership::roster::{Credentials, PublicKey, SignaturePurpose};
 use weave_types::name::PeerName;
 
@@ -15,10 +15,10 @@ use crate::{AddressUse, NodeOutput, RequestId, Time};
 /// State of the leases.
 pub(super) struct HostLeases {
     pub(super) lessee: Lessee,
-    lessor: Lessor,
+    lease_server: LeaseServer,
     /// Content of the last [`NodeOutput::AddressUse`].
     announced: Option<AddressUse>,
-    /// Requests that wait until the lessor knows that this host leaves.
+    /// Requests that wait until the lease server knows that this host leaves.
     leaving: Vec<RequestId>,
 }
 
@@ -26,7 +26,7 @@ impl HostLeases {
     pub(super) fn new(run: u64) -> Self {
         Self {
             lessee: Lessee::new(run),
-            lessor: Lessor::default(),
+            lease_server: LeaseServer::default(),
             announced: None,
             leaving: Vec::new(),
         }
@@ -38,10 +38,10 @@ impl HostLeases {
 }
 
 impl Node {
-    /// Returns the name of this host's lessor; `None` if this host is permanent.
-    fn lessor(&self) -> Option<PeerName> {
+    /// Returns the name of this host's lease server; `None` if this host is permanent.
+    fn lease_server(&self) -> Option<PeerName> {
         let ours = self.gossip.parts.trust.credentials()?;
-        Some(ours.roster.lessor_of(ours.own()?)?.name)
+        Some(ours.roster.lease_server_of(ours.own()?)?.name)
     }
 
     /// Returns what is left of this host's lease.
@@ -75,15 +75,15 @@ impl Node {
         let mut allowed = AddressUse::Unlimited;
         if self.hold.is_some() {
             allowed = AddressUse::Forbidden;
-        } else if let Some(lessor) = self.lessor() {
+        } else if let Some(lease_server) = self.lease_server() {
             self.leases.lessee.renew(time.since_boot, |request| {
-                self.gossip.send_lease_message(time, lessor, request)
+                self.gossip.send_lease_message(time, lease_server, request)
             });
             if self.leases.lessee.is_overdue(time.since_boot) {
                 // A host on the route may have failed, which its neighbours can take longer to
                 // notice than the lease lasts.
                 self.paths
-                    .require_connection(time.now, &self.gossip.mesh, lessor);
+                    .require_connection(time.now, &self.gossip.mesh, lease_server);
             }
 
             self.check_lease(time);
@@ -139,23 +139,23 @@ impl Node {
         let Some(lease) = ours.own()?.lease else {
             let host = ours.roster.member(signer)?;
             host.lease
-                .filter(|lease| lease.lessor == ours.key.public())?;
+                .filter(|lease| lease.lease_server == ours.key.public())?;
             let space = self.space_fingerprint(host.name);
             let ticket = self.rng.random();
             return self
                 .leases
-                .lessor
+                .lease_server
                 .on_message(time.now, signer, message, (ticket, space));
         };
 
         match message {
-            _ if signer != lease.lessor => None,
+            _ if signer != lease.lease_server => None,
             LeaseMessage::Grant {
                 asked,
                 ticket,
                 space,
             } => {
-                // A lessor without an allocator takes nothing over.
+                // A lease server without an allocator takes nothing over.
                 let both = space.zip(self.space_fingerprint(self.identity.name));
                 let agrees = both.is_none_or(|(theirs, ours)| theirs == ours);
                 let lessee = &mut self.leases.lessee;
@@ -170,13 +170,13 @@ impl Node {
         }
     }
 
-    /// Gives up this host's lease, and answers once the lessor knows that, or at once if none can
-    /// be told.
+    /// Gives up this host's lease, and answers once the lease server knows that, or at once if none
+    /// can be told.
     pub(super) fn leave(&mut self, id: RequestId) {
         self.leases.lessee.leave();
         if self
-            .lessor()
-            .is_some_and(|lessor| self.mesh().peer(lessor).is_some())
+            .lease_server()
+            .is_some_and(|lease_server| self.mesh().peer(lease_server).is_some())
         {
             self.leases.leaving.push(id);
         } else {
@@ -188,7 +188,7 @@ impl Node {
     /// addresses over.
     pub(super) fn expire_leases(&mut self, time: Time) {
         let trust = &mut self.gossip.parts.trust;
-        if trust.shut_out().is_some() || trust.is_on_hold {
+        if trust.exclusion().is_some() || trust.is_on_hold {
             return;
         }
 
@@ -198,7 +198,7 @@ impl Node {
 
         let lessees = ours.roster.lessees(ours.key.public());
         let lessees = lessees.map(|(key, lease)| (key, lease.absence()));
-        let expired = self.leases.lessor.expired(time.now, lessees);
+        let expired = self.leases.lease_server.expired(time.now, lessees);
         if !expired.is_empty() {
             trust.expire(&expired);
             self.follow_roster(time);

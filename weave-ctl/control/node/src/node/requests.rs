@@ -53,7 +53,7 @@ impl Node {
 
         match when {
             Ok(ReplyTiming::Now(reply)) => self.out.push(NodeOutput::Answer(id, Ok(reply))),
-            Ok(ReplyTiming::AddressesSaved(result)) => self.held.answers.push((id, result)),
+            Ok(ReplyTiming::AddressesSaved(result)) => self.deferred.answers.push((id, result)),
             Ok(ReplyTiming::Updated) => self.saving.answer_when_updated(id),
             Ok(ReplyTiming::Later) => {}
             Err(error) => self.out.push(NodeOutput::Answer(id, Err(error))),

@@ -182,7 +182,7 @@ impl Node {
         // A crash must not leave the old state on the disk without the hold.
         let is_roster_saved = trust.credentials().is_none() || trust.is_on_disk;
         let is_saved = is_roster_saved && self.saving.is_idle() && self.saving.failure().is_none();
-        let is_running = matches!(self.stage, NodeStage::Running) && trust.shut_out().is_none();
+        let is_running = matches!(self.stage, NodeStage::Running) && trust.exclusion().is_none();
         awaited.is_empty() && witnesses.count() >= MIN_WITNESSES && is_saved && is_running
     }
 
@@ -201,7 +201,7 @@ impl Node {
         };
 
         self.saving.check()?;
-        if let Some(why) = self.gossip.parts.trust.shut_out() {
+        if let Some(why) = self.gossip.parts.trust.exclusion() {
             return Err(RequestError::bad(why));
         }
         if !force && progress.needs_force() {

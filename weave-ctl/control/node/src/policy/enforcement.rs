@@ -94,7 +94,7 @@ impl Policy {
                 !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint)
             });
         for endpoint in remote {
-            world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
+            world.set_owner(&endpoint.addresses, cluster.owner(&endpoint).as_ref());
             world.set_unfiltered(&endpoint.addresses, &endpoint.unfiltered);
         }
 
@@ -103,9 +103,9 @@ impl Policy {
             .add_limited_hosts(self.own, records, &mut world);
 
         for (ifindex, port) in self.ports.iter() {
-            let holder = self.enforced_holder(ifindex);
+            let holder = self.enforced_owner(ifindex);
             let addresses = port.addresses();
-            world.set_holder(&addresses, holder.as_ref());
+            world.set_owner(&addresses, holder.as_ref());
             world.set_unfiltered(&addresses, &self.others.unfiltered(&port.info));
             if let Some((endpoint, address)) = port.endpoint.as_ref().zip(addresses.first()) {
                 let bound = endpoint
@@ -158,7 +158,7 @@ impl Policy {
             attempt.result.failure = Some(DOCUMENTS_LOST.to_owned());
         } else if self.last.result.is_enabled || self.has_rules() {
             let mut world = self.world(context);
-            self.follow_holders(context, &world);
+            self.follow_owners(context, &world);
             attempt.quarantined = self.add_quarantines(context, &mut world);
             attempt.world = Arc::new(world);
             self.earlier = Arc::clone(&attempt.world);
@@ -174,7 +174,7 @@ impl Policy {
             return;
         } else {
             self.earlier = Arc::default();
-            self.follow_holders(context, &World::default());
+            self.follow_owners(context, &World::default());
             if self.last.revision == 0 {
                 out.push(NodeOutput::Policy(PolicyOutput::Unused));
             }

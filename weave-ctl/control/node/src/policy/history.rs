@@ -2,7 +2,7 @@
 //! them (control.md 6.4).
 //!
 //! # Invariants
-//! - Each identity that an address has had is among its `holders`, or all hosts that it concerned
+//! - Each identity that an address has had is among its `owners`, or all hosts that it concerned
 //!   are among the `unconfirmed` ones, or have confirmed a later holder.
 //! - A holder on this host is recorded no later than it is published.
 
@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use weave_policy::quarantine::HolderClaim;
+use weave_policy::quarantine::OwnerClaim;
 use weave_policy::workload::Workload;
 use weave_types::name::PeerName;
 
@@ -32,8 +32,8 @@ pub(super) type Identity = Option<Workload>;
 
 /// History of one address.
 #[derive(Default, Serialize, Deserialize)]
-struct HolderHistoryEntry {
-    holders: Vec<Identity>,
+struct OwnerHistoryEntry {
+    owners: Vec<Identity>,
     /// Instance of the latest holder on this host.
     instance: Option<u64>,
     /// Hosts that have yet to confirm that holder.
@@ -43,8 +43,8 @@ struct HolderHistoryEntry {
 }
 
 /// Histories of addresses.
-pub(super) struct HolderHistory {
-    entries: BTreeMap<IpAddr, HolderHistoryEntry>,
+pub(super) struct OwnerHistory {
+    entries: BTreeMap<IpAddr, OwnerHistoryEntry>,
     /// Addresses whose entries have changed since [`Self::take_changes`].
     changes: BTreeSet<IpAddr>,
 }
@@ -57,9 +57,9 @@ fn identity(workload: &Workload) -> Identity {
     })
 }
 
-impl HolderHistory {
+impl OwnerHistory {
     pub(super) fn restore(saved: &SavedNodeState) -> Result<Self, InvalidValue> {
-        let entries = saved.prefixed::<HolderHistoryEntry>(PREFIX)?.into_iter();
+        let entries = saved.prefixed::<OwnerHistoryEntry>(PREFIX)?.into_iter();
         let entries = entries.filter_map(|(address, entry)| Some((address.parse().ok()?, entry)));
         Ok(Self {
             entries: entries.collect(),
@@ -71,20 +71,20 @@ impl HolderHistory {
     pub(super) fn remember(&mut self, unix_ms: u64, address: IpAddr, workload: &Workload) {
         let entry = self.entries.entry(address).or_default();
         let new = identity(workload);
-        if entry.holders.contains(&new) || entry.holders.contains(&None) {
+        if entry.owners.contains(&new) || entry.owners.contains(&None) {
             return;
         }
 
-        entry.holders.push(new);
-        if entry.holders.len() > MAX_HOLDERS {
-            entry.holders = vec![None];
+        entry.owners.push(new);
+        if entry.owners.len() > MAX_HOLDERS {
+            entry.owners = vec![None];
         }
         entry.changed_at = unix_ms;
         self.changes.insert(address);
     }
 
     /// Returns the identities that an address has had, except that of `workload`.
-    pub(super) fn other_holders(
+    pub(super) fn other_owners(
         &self,
         address: IpAddr,
         workload: Option<&Workload>,
@@ -93,17 +93,17 @@ impl HolderHistory {
         self.entries
             .get(&address)
             .into_iter()
-            .flat_map(|entry| &entry.holders)
+            .flat_map(|entry| &entry.owners)
             .filter(|holder| holder.is_none() || **holder != own)
             .cloned()
             .collect()
     }
 
     /// Returns the addresses that have had a container since they were last assigned.
-    pub(super) fn held(&self) -> impl Iterator<Item = IpAddr> {
+    pub(super) fn ever_owned(&self) -> impl Iterator<Item = IpAddr> {
         self.entries
             .iter()
-            .filter(|(_, entry)| !entry.holders.is_empty())
+            .filter(|(_, entry)| !entry.owners.is_empty())
             .map(|(address, _)| *address)
     }
 
@@ -113,27 +113,28 @@ impl HolderHistory {
             .entries
             .iter()
             .filter(|(_, entry)| !entry.unconfirmed.is_empty());
-        self.held().chain(unconfirmed.map(|(address, _)| *address))
+        self.ever_owned()
+            .chain(unconfirmed.map(|(address, _)| *address))
     }
 
     /// Returns whether [`Self::assign`] has been called with this claim.
-    pub(super) fn is_assigned(&self, claim: HolderClaim) -> bool {
+    pub(super) fn is_assigned(&self, claim: OwnerClaim) -> bool {
         let entry = self.entries.get(&claim.address);
         entry.is_some_and(|entry| entry.instance == Some(claim.instance))
     }
 
     /// Gives an address to a container of this host, or with `None` to the host itself. `concerned`
-    /// are the hosts whose verdicts depend on one of the [`Self::other_holders`].
+    /// are the hosts whose verdicts depend on one of the [`Self::other_owners`].
     pub(super) fn assign(
         &mut self,
         unix_ms: u64,
-        claim: HolderClaim,
+        claim: OwnerClaim,
         workload: Option<&Workload>,
         concerned: BTreeSet<PeerName>,
     ) {
         let entry = self.entries.entry(claim.address).or_default();
         entry.unconfirmed.extend(concerned);
-        entry.holders = workload.map(identity).into_iter().collect();
+        entry.owners = workload.map(identity).into_iter().collect();
         entry.instance = Some(claim.instance);
         entry.changed_at = unix_ms;
         self.changes.insert(claim.address);
@@ -146,12 +147,12 @@ impl HolderHistory {
     }
 
     /// Returns what each host has yet to confirm.
-    pub(super) fn claims(&self) -> BTreeMap<PeerName, Vec<HolderClaim>> {
+    pub(super) fn claims(&self) -> BTreeMap<PeerName, Vec<OwnerClaim>> {
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for (&address, entry) in &self.entries {
             let claim = entry
                 .instance
-                .map(|instance| HolderClaim { address, instance });
+                .map(|instance| OwnerClaim { address, instance });
             for host in &entry.unconfirmed {
                 claims.entry(*host).or_default().extend(claim);
             }
@@ -161,7 +162,7 @@ impl HolderHistory {
     }
 
     /// Handles a host's confirmation. Returns whether it was missing.
-    pub(super) fn confirm(&mut self, host: PeerName, claim: HolderClaim) -> bool {
+    pub(super) fn confirm(&mut self, host: PeerName, claim: OwnerClaim) -> bool {
         let entry = self.entries.get_mut(&claim.address);
         let current = entry.filter(|entry| entry.instance == Some(claim.instance));
         let was_missing = current.is_some_and(|entry| entry.unconfirmed.remove(&host));
@@ -227,16 +228,16 @@ mod tests {
 
     use super::*;
 
-    fn history() -> HolderHistory {
-        HolderHistory {
+    fn history() -> OwnerHistory {
+        OwnerHistory {
             entries: BTreeMap::new(),
             changes: BTreeSet::new(),
         }
     }
 
-    fn claim(address: u32, instance: u64) -> HolderClaim {
+    fn claim(address: u32, instance: u64) -> OwnerClaim {
         let address = Ipv4Addr::from(address).into();
-        HolderClaim { address, instance }
+        OwnerClaim { address, instance }
     }
 
     fn workload(namespace: &str) -> Workload {
@@ -256,7 +257,7 @@ mod tests {
                 history.remember(0, claim.address, &workload(namespace));
             }
             let first = workload(namespaces[0]);
-            assert_eq!(history.other_holders(claim.address, Some(&first)), [None]);
+            assert_eq!(history.other_owners(claim.address, Some(&first)), [None]);
         }
     }
 

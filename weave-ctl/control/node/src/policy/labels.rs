@@ -7,7 +7,7 @@ use weave_ipam::operations::EXPOSE;
 use weave_mesh::records::OriginStanding;
 use weave_names::entry::NameScope;
 use weave_names::names::Names;
-use weave_policy::world::AddressHolder;
+use weave_policy::world::AddressOwner;
 
 use super::{Labelling, Policy, PolicyContext, ports};
 use crate::Time;
@@ -39,13 +39,13 @@ impl Policy {
     /// Returns the container behind a port as this host's rules have it. Other hosts would take an
     /// unpublished container for one that no denial selects, so its labels count as unknown here,
     /// which closes the port.
-    pub(super) fn enforced_holder(&self, ifindex: u32) -> Option<AddressHolder> {
+    pub(super) fn enforced_owner(&self, ifindex: u32) -> Option<AddressOwner> {
         if self.unpublished.contains(&ifindex) && self.has_policies() {
             return None;
         }
 
         self.cluster
-            .holder(self.ports.get(ifindex)?.endpoint.as_ref()?)
+            .owner(self.ports.get(ifindex)?.endpoint.as_ref()?)
     }
 
     pub(super) fn label(

@@ -11,7 +11,7 @@ use serde_json::Value;
 use weave_membership::roster::{HostRole, Roster};
 use weave_mesh::records::OriginStanding;
 use weave_policy::records::{Endpoint, PolicyRecords};
-use weave_policy::world::{AddressHolder, World};
+use weave_policy::world::{AddressOwner, World};
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
@@ -229,7 +229,7 @@ impl PolicyMembers {
                     && networks.at(address).is_some()
                     && self.owner(context, address) == Some(host)
                 {
-                    let holder = AddressHolder {
+                    let holder = AddressOwner {
                         workload: Arc::clone(&endpoint.workload),
                         instance: endpoint.since,
                     };
@@ -295,12 +295,12 @@ pub(super) fn add_published_ports(
     {
         // Only the claim that has won counts.
         let held = endpoint.addresses.iter().find(|address| {
-            let mut holders = world
-                .holders
+            let mut owners = world
+                .owners
                 .get(address)
                 .into_iter()
                 .chain(world.unjoined.get(address));
-            holders.any(|holder| holder.instance == endpoint.since)
+            owners.any(|holder| holder.instance == endpoint.since)
         });
         if let Some(&server) = held {
             let addresses = hosts

@@ -20,7 +20,7 @@ impl Policy {
         let holder = port
             .endpoint
             .as_ref()
-            .and_then(|own| self.cluster.holder(own));
+            .and_then(|own| self.cluster.owner(own));
         let local = LocalPort {
             workload: holder.map(|holder| holder.workload),
             addresses: port.addresses(),

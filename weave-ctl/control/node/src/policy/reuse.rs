@@ -10,7 +10,7 @@ use weave_ipam::operations::EXPOSE;
 use weave_mesh::records::OriginStanding;
 use weave_policy::document::Document;
 use weave_policy::kubernetes::ClusterObjects;
-use weave_policy::quarantine::{HolderClaim, UnconfirmedHost};
+use weave_policy::quarantine::{OwnerClaim, UnconfirmedHost};
 use weave_policy::records::PolicyRecords;
 use weave_policy::workload::Workload;
 use weave_policy::world::{LocalPort, World};
@@ -23,11 +23,11 @@ use super::{Policy, PolicyContext};
 pub(super) type Quarantined = BTreeMap<u32, BTreeSet<PeerName>>;
 
 /// Returns the containers of other hosts that an earlier daemon has saved.
-pub(super) fn saved_holders(cluster: &ClusterObjects, records: &PolicyRecords) -> Arc<World> {
+pub(super) fn saved_owners(cluster: &ClusterObjects, records: &PolicyRecords) -> Arc<World> {
     let mut world = World::default();
     cluster.fill(&mut world);
     for (_, endpoint) in records.remote_endpoints() {
-        world.set_holder(&endpoint.addresses, cluster.holder(endpoint).as_ref());
+        world.set_owner(&endpoint.addresses, cluster.owner(endpoint).as_ref());
     }
     Arc::new(world)
 }
@@ -66,20 +66,20 @@ impl Policy {
 
     /// Returns the addresses of this host's containers that the history does not attribute to them
     /// yet.
-    fn new_holders(&self) -> Vec<(HolderClaim, Arc<Workload>)> {
+    fn new_holders(&self) -> Vec<(OwnerClaim, Arc<Workload>)> {
         let mut new = Vec::new();
         for (ifindex, port) in self.ports.iter() {
             let Some(holder) = port
                 .endpoint
                 .as_ref()
-                .and_then(|own| self.cluster.holder(own))
+                .and_then(|own| self.cluster.owner(own))
             else {
                 continue;
             };
 
             for address in port.addresses() {
                 let instance = holder.instance;
-                let claim = HolderClaim { address, instance };
+                let claim = OwnerClaim { address, instance };
                 // Of two ports with one address, the later one has it.
                 if !self.history.is_assigned(claim) && self.ports.port_of(address) == Some(ifindex)
                 {
@@ -92,7 +92,7 @@ impl Policy {
     }
 
     /// Records the new containers of this host, which may end before any rules are made for them.
-    pub(super) fn remember_new_holders(&mut self, context: &PolicyContext<'_>) {
+    pub(super) fn remember_new_owners(&mut self, context: &PolicyContext<'_>) {
         for (claim, workload) in self.new_holders() {
             self.history
                 .remember(context.time.unix_ms, claim.address, &workload);
@@ -101,7 +101,7 @@ impl Policy {
 
     /// Brings the history up to date with a snapshot, and asks for the confirmations that new
     /// containers need.
-    pub(super) fn follow_holders(&mut self, context: &PolicyContext<'_>, world: &World) {
+    pub(super) fn follow_owners(&mut self, context: &PolicyContext<'_>, world: &World) {
         for (address, former) in world.vacated_since(&self.earlier) {
             self.history.remember(context.time.unix_ms, address, former);
             // A container of this host with changed labels may end while no daemon runs.
@@ -130,7 +130,7 @@ impl Policy {
             .collect();
         let vacated: Vec<_> = self
             .history
-            .held()
+            .ever_owned()
             .filter(|address| {
                 networks.iter().any(|network| network.contains(*address))
                     && world.workload(*address).is_none()
@@ -140,7 +140,7 @@ impl Policy {
 
         let instance = context.time.unix_ms;
         for address in vacated {
-            self.assign(context, world, HolderClaim { address, instance }, None);
+            self.assign(context, world, OwnerClaim { address, instance }, None);
             self.revision += 1;
         }
     }
@@ -151,12 +151,12 @@ impl Policy {
         &mut self,
         context: &PolicyContext<'_>,
         world: &World,
-        claim: HolderClaim,
+        claim: OwnerClaim,
         workload: Option<&Workload>,
     ) {
         let mut policies = Vec::new();
         let mut is_selected = false;
-        for identity in self.history.other_holders(claim.address, workload) {
+        for identity in self.history.other_owners(claim.address, workload) {
             let mut both = identity.iter().chain(workload);
             is_selected |= both.any(|holder| world.enforced_on(Some(holder)).is_some());
             let former = LocalPort {
@@ -275,12 +275,12 @@ impl Policy {
             .remote_endpoints()
             .filter(|(origin, _)| *origin == host)
         {
-            let holder = self.cluster.holder(endpoint);
+            let holder = self.cluster.owner(endpoint);
             // A host must not get the containers of others blocked by claiming their addresses.
             let outside = endpoint.addresses.iter().filter(|address| {
                 match self.members.owner(context, **address) {
                     Some(owner) if owner == host || records.locked().is_some() => false,
-                    _ => world.holders.get(address) == holder.as_ref(),
+                    _ => world.owners.get(address) == holder.as_ref(),
                 }
             });
             networks.extend(outside.map(|address| IpNetwork::from(*address)));
@@ -309,7 +309,7 @@ impl Policy {
             }
 
             // The other host may know labels that this one lacks.
-            let holder = self.cluster.holder(endpoint);
+            let holder = self.cluster.owner(endpoint);
             let is_subject = policies.iter().any(|policy| {
                 holder
                     .as_ref()

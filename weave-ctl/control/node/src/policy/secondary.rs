@@ -51,7 +51,7 @@ impl Policy {
     pub(super) fn add_secondary_ports(&self, world: &mut World) {
         for (ifindex, (info, secondary)) in &self.others.ports {
             let primary = self.primary_of(info, secondary);
-            let holder = primary.and_then(|primary| self.enforced_holder(primary));
+            let holder = primary.and_then(|primary| self.enforced_owner(primary));
             let addresses = info
                 .sender
                 .as_ref()

@@ -158,7 +158,7 @@ impl Policy {
         self.cluster.add_services(&mut world);
         world.include_unjoined();
 
-        let holders = records.remote_endpoints().flat_map(|(host, endpoint)| {
+        let owners = records.remote_endpoints().flat_map(|(host, endpoint)| {
             endpoint
                 .addresses
                 .iter()
@@ -170,7 +170,7 @@ impl Policy {
         });
 
         PolicyView {
-            hosts: holders.collect(),
+            hosts: owners.collect(),
             ended: self.ended_ports(&world),
             world,
             sources: records

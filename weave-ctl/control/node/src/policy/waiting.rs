@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use weave_api_types::policy::TOO_LARGE;
 use weave_policy::gossip::PendingDelivery;
-use weave_policy::quarantine::HolderClaim;
+use weave_policy::quarantine::OwnerClaim;
 use weave_types::Now;
 use weave_types::name::PeerName;
 use weave_types::sources::Sources;
@@ -157,7 +157,7 @@ impl Policy {
                 continue;
             }
 
-            let claim = HolderClaim { address, instance };
+            let claim = OwnerClaim { address, instance };
             if !self.history.is_assigned(claim) {
                 self.assign(context, &world, claim, None);
             }

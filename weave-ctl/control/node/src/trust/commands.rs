@@ -211,11 +211,13 @@ fn check_cannot_rejoin(
         ));
     }
 
-    match ours.roster.lessor_of(host) {
-        Some(lessor) if Some(lessor.name) != ours.own().map(|own| own.name) => Err(format!(
-            "{nickname} is ephemeral: run this on {}, which has its token",
-            lessor.nickname
-        )),
+    match ours.roster.lease_server_of(host) {
+        Some(lease_server) if Some(lease_server.name) != ours.own().map(|own| own.name) => {
+            Err(format!(
+                "{nickname} is ephemeral: run this on {}, which has its token",
+                lease_server.nickname
+            ))
+        }
         _ => Ok(()),
     }
 }
@@ -284,7 +286,7 @@ impl HostTrust {
         }
 
         let ours = self.credentials().ok_or(NO_KEYS)?.clone();
-        if let Some(why) = self.shut_out() {
+        if let Some(why) = self.exclusion() {
             return Err(why);
         }
 

@@ -14,7 +14,7 @@ const CLONE: &str = "this host is a clone: another one has its key, and was ther
 
 impl HostTrust {
     /// Returns the reason why this host takes no part in its cluster, with the remedy.
-    pub(crate) fn shut_out(&self) -> Option<String> {
+    pub(crate) fn exclusion(&self) -> Option<String> {
         match self.credentials()?.own()?.role {
             HostRole::Revoked => Some(AdmissionRefusal::Revoked.to_string()),
             HostRole::Void => Some("the admin who invited this host was revoked: run 'weave reset', and 'weave join' with a new token".to_owned()),
@@ -41,7 +41,7 @@ impl HostTrust {
             let nickname = host.nickname.clone();
             let lease = if host.is_member() { host.lease } else { None };
             Host {
-                lessor: lease.map(|lease| lease.lessor.to_string()),
+                lease_server: lease.map(|lease| lease.lease_server.to_string()),
                 projects: if host.has_scope() {
                     host.grants.projects.iter().cloned().collect()
                 } else {
@@ -81,10 +81,10 @@ impl HostTrust {
             fingerprint: roster.root().fingerprint().to_string(),
             key: ours.key.public().to_string(),
             locked: ours.is_locked(),
-            shut_out: self.shut_out(),
+            exclusion: self.exclusion(),
             lease: ours.own().and_then(|own| {
                 Some(LeaseStatus {
-                    lessor: roster.lessor_of(own)?.nickname.clone(),
+                    lease_server: roster.lease_server_of(own)?.nickname.clone(),
                     absence_seconds: own.lease?.absence().as_secs(),
                     seconds_left: lease_left.as_secs(),
                 })
@@ -114,7 +114,7 @@ fn host_row(
         name: name.to_string(),
         key,
         role,
-        lessor: None,
+        lease_server: None,
         projects: Vec::new(),
         grants: Grants::default(),
         addresses: addresses.map(ToString::to_string).collect(),

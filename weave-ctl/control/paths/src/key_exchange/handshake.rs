@@ -218,7 +218,7 @@ impl ExchangeHandshake {
                 .collect(),
         };
 
-        let text = serde_json::to_vec(&greeting).unwrap_or_default();
+        let text = serde_json::to_vec(&greeting).map_err(|_| KeyExchangeFailure::Invalid)?;
         self.tls.writer().write_all(&text)?;
         self.take_records()
     }

@@ -150,7 +150,7 @@ impl<'a> Identities<'a> {
             known.extend(remote.workload.map(|_| identity));
         }
 
-        let containers = world.holders.keys().chain(world.secondary.keys());
+        let containers = world.owners.keys().chain(world.secondary.keys());
         for address in containers.chain(world.nodes.keys()).chain(&world.host) {
             known.insert(add(world.remote(*address), world.owner(*address)));
         }

@@ -53,7 +53,7 @@ pub(super) fn membership(page: &mut MetricsPage, cluster: &Cluster) {
     page.gauge(
         "weave_host_excluded",
         help,
-        u8::from(cluster.shut_out.is_some()),
+        u8::from(cluster.exclusion.is_some()),
     );
 
     let help = "1 if only host keys are accepted, 0 while the password is too.";

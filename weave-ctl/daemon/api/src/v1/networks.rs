@@ -7,7 +7,7 @@ use weave_api_types::v1::networks::{
     RemoveNetwork,
 };
 use weave_api_types::v1::{Done, Error};
-use weave_types::network::{GatewayChoice, NetworkHolder, NetworkSpec};
+use weave_types::network::{GatewayChoice, NetworkReference, NetworkSpec};
 
 use super::host::HostApiState;
 use super::rejected;
@@ -45,7 +45,10 @@ pub(super) async fn create(
     };
 
     host.endpoints.control().host.check_isolation().await?;
-    let network = host.node.hold_network(spec, NetworkHolder::User).await?;
+    let network = host
+        .node
+        .acquire_network(spec, NetworkReference::User)
+        .await?;
     let table = host.node.networks();
     let Some(entry) = table.all().iter().find(|entry| entry.network == network) else {
         return Err(rejected(format!(

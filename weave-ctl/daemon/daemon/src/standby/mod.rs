@@ -13,8 +13,8 @@
 
 mod channel;
 mod descriptor_store;
-mod holder;
 pub(crate) mod host_dns;
+mod keeper;
 mod link;
 mod process;
 mod schedule;

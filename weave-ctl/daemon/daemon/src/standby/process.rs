@@ -16,7 +16,7 @@ use weave_docker::service::standby as docker;
 use weave_types::paths::Paths;
 
 use super::channel::{self, FileId, StandbyChannel, StandbyReply, StandbyRequest};
-use super::holder::{SocketCreator, SocketHolder};
+use super::keeper::{SocketCreator, SocketKeeper};
 use super::schedule::DaemonPresence;
 use super::{STANDBY, descriptor_store, host_dns};
 
@@ -34,7 +34,7 @@ struct StandbyProcess {
     paths: Paths,
     /// Whether systemd runs this process, and decides when it ends.
     is_service: bool,
-    holder: Mutex<SocketHolder>,
+    holder: Mutex<SocketKeeper>,
     /// Signals that the daemon may have left sockets to this process.
     is_needed: Notify,
 }
@@ -106,22 +106,22 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
 
 /// Collects the sockets from systemd, and opens those that Docker needs even if no daemon ever
 /// starts.
-fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<SocketHolder> {
-    let mut holder = SocketHolder::new(paths);
+fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<SocketKeeper> {
+    let mut holder = SocketKeeper::new(paths);
     let passed = descriptor_store::take_passed()?;
 
     for socket in passed.activated {
         if let Some(path) = SockRef::from(&socket).local_addr()?.as_pathname() {
-            holder.hold(docker::default_key(path), socket, SocketCreator::Systemd);
+            holder.keep(docker::default_key(path), socket, SocketCreator::Systemd);
         }
     }
     for (key, socket) in passed.stored {
-        holder.hold(key, socket, SocketCreator::Weave);
+        holder.keep(key, socket, SocketCreator::Weave);
     }
 
     if docker::has_networks(&paths.data_dir) {
         for (key, socket) in docker::open_missing_sockets(plugin_dir) {
-            holder.hold(key, socket, SocketCreator::Weave);
+            holder.keep(key, socket, SocketCreator::Weave);
         }
     }
 
@@ -149,13 +149,13 @@ impl StandbyProcess {
         self.exit_if_finished(&mut holder);
     }
 
-    fn exit_if_finished(&self, holder: &mut SocketHolder) {
+    fn exit_if_finished(&self, holder: &mut SocketKeeper) {
         if !self.is_service && holder.is_finished() {
             self.exit(holder);
         }
     }
 
-    fn exit(&self, holder: &mut SocketHolder) -> ! {
+    fn exit(&self, holder: &mut SocketKeeper) -> ! {
         // A connected daemon keeps using the sockets, and gives them to the next standby process.
         if !holder.daemon.is_connected() {
             holder.close_all();
@@ -235,7 +235,7 @@ impl StandbyProcess {
             StandbyRequest::Hold { key, is_served } => {
                 let mut holder = lock(&self.holder);
                 if let Some(socket) = socket {
-                    holder.hold(key.clone(), socket, SocketCreator::Weave);
+                    holder.keep(key.clone(), socket, SocketCreator::Weave);
                 }
                 holder.set_served(&key, is_served);
                 self.is_needed.notify_one();

@@ -37,7 +37,7 @@ pub(super) enum DaemonPresence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SocketDuty {
     /// Leave its requests to the daemon, or to the next one.
-    Hold,
+    Wait,
     /// Answer its requests in the daemon's place.
     Answer,
     Close,
@@ -76,7 +76,7 @@ impl DaemonPresence {
         if self == Self::Stopped || unserved >= CLIENT_DELAY {
             SocketDuty::Answer
         } else {
-            SocketDuty::Hold
+            SocketDuty::Wait
         }
     }
 
@@ -85,7 +85,7 @@ impl DaemonPresence {
         let is_stopped = self == Self::Stopped;
         let is_overdue = !self.is_connected() && unserved >= CLIENT_DELAY;
         match key {
-            SocketKey::Container(_, DnsPart::Redirect) => SocketDuty::Hold,
+            SocketKey::Container(_, DnsPart::Redirect) => SocketDuty::Wait,
             SocketKey::Container(..) if is_stopped || unserved >= DNS_DELAY => SocketDuty::Answer,
             SocketKey::Plugin { .. } if is_stopped || unserved >= DOCKER_DELAY => {
                 SocketDuty::Answer
@@ -101,7 +101,7 @@ impl DaemonPresence {
             {
                 SocketDuty::Close
             }
-            _ => SocketDuty::Hold,
+            _ => SocketDuty::Wait,
         }
     }
 }
@@ -128,14 +128,14 @@ mod tests {
         }
         assert_eq!(
             DaemonPresence::EXPECTED.duty(&key, Duration::from_secs(3)),
-            SocketDuty::Hold
+            SocketDuty::Wait
         );
     }
 
     #[test]
     fn the_hosts_dns_waits_for_a_restart_but_not_for_a_stopped_daemon() {
         for daemon in [DaemonPresence::EXPECTED, DaemonPresence::Connected] {
-            assert_eq!(daemon.host_dns_duty(DNS_DELAY), SocketDuty::Hold);
+            assert_eq!(daemon.host_dns_duty(DNS_DELAY), SocketDuty::Wait);
             assert_eq!(daemon.host_dns_duty(CLIENT_DELAY), SocketDuty::Answer);
         }
         assert_eq!(
@@ -149,7 +149,7 @@ mod tests {
         let key = SocketKey::Udp(([0, 0, 0, 0], 6783).into(), 0);
         let mut daemon = DaemonPresence::EXPECTED;
         daemon.advance(RESTART_TIMEOUT);
-        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), SocketDuty::Hold);
+        assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), SocketDuty::Wait);
         daemon.advance(Duration::from_secs(1));
         assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), SocketDuty::Close);
     }

@@ -94,14 +94,14 @@ impl AllowedMapInput {
                 prefixes.insert(key(space | id, *prefix), entry);
                 let is_other_grantee = space == AllowedKey::GRANTS && Some(*host) != self.own_name;
                 if is_other_grantee && addresses.owner(prefix.ip()).is_none() {
-                    prefixes.insert(key(AllowedKey::HOLDERS, *prefix), entry);
+                    prefixes.insert(key(AllowedKey::RECEIVERS, *prefix), entry);
                 }
             }
         }
 
         for (prefix, owner) in &addresses.owners {
             let entry = self.host_entry(*owner, AllowedEntry::OWNER);
-            prefixes.extend(entry.map(|entry| (key(AllowedKey::HOLDERS, *prefix), entry)));
+            prefixes.extend(entry.map(|entry| (key(AllowedKey::RECEIVERS, *prefix), entry)));
         }
 
         for address in addresses.broadcasts.iter().copied().map(IpAddr::V4) {
@@ -111,7 +111,7 @@ impl AllowedMapInput {
                 .and_then(|owner| self.host_entry(owner, AllowedEntry::OWNER))
                 .unwrap_or_default();
             entry.value |= AllowedEntry::BROADCAST;
-            prefixes.insert(key(AllowedKey::HOLDERS, address.into()), entry);
+            prefixes.insert(key(AllowedKey::RECEIVERS, address.into()), entry);
         }
 
         Some(prefixes)

@@ -8,7 +8,7 @@ use std::path::Path;
 use weave_common::networks::{DEFAULT, GATEWAY, INTERNAL, NOBODY, NetworkId};
 use weave_common::{Config, Ipv6, host_ip, ip_addr};
 use weave_types::address::{Address, Cidr};
-use weave_types::network::{Network, NetworkEntry, NetworkHolder, NetworkStanding, Networks};
+use weave_types::network::{Network, NetworkEntry, NetworkReference, NetworkStanding, Networks};
 
 use super::attach::{Hook, link_pin};
 use super::loader::links_dir;
@@ -139,7 +139,7 @@ pub fn entries(subnets: &Subnets) -> impl Iterator<Item = NetworkEntry> {
             },
             created: 0,
             users: Vec::new(),
-            local: [NetworkHolder::Addresses].into(),
+            local: [NetworkReference::Addresses].into(),
         })
     })
 }

@@ -177,7 +177,7 @@ pub(super) fn flow_id(key: &OvsFlowKey) -> FlowId {
         .encode(key)
         .with(0, MatchPart::Mask.encode(key));
     let hash = ring::digest::digest(&ring::digest::SHA256, both.as_ref());
-    hash.as_ref().first_chunk().copied().unwrap_or_default()
+    std::array::from_fn(|index| hash.as_ref()[index])
 }
 
 /// Returns the actions for a decision. `heartbeats` is the netlink address of the daemon's socket

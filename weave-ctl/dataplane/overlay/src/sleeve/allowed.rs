@@ -74,8 +74,8 @@ pub(crate) fn direct_copies(
     let open = tables.unicast.keys().copied();
 
     let (mut peers, delivery) = match packet.audience()? {
-        Audience::Holders(ip) => {
-            let mut holders = allowed.holders(ip_addr(ip));
+        Audience::Users(ip) => {
+            let mut holders = allowed.users(ip_addr(ip));
             // The BPF programs have sent this copy.
             if context.source == FrameSource::Bpf
                 && let Some(owner) = allowed.owner(ip_addr(ip))
@@ -87,7 +87,7 @@ pub(crate) fn direct_copies(
         }
         // Packets reach the only holder of an address even with a stale MAC address, so no path is
         // opened for it.
-        Audience::Clients(ip) if allowed.holders(ip_addr(ip)).len() < 2 => {
+        Audience::Clients(ip) if allowed.users(ip_addr(ip)).len() < 2 => {
             (open.collect(), DeliveryKind::Announcement)
         }
         Audience::Clients(_) | Audience::All => {
@@ -181,7 +181,7 @@ impl AllowedTable for AddressChecker<'_> {
         self.allowed.is_hidden(host, ip_addr(ip))
     }
 
-    fn holder(&self, ip: Ipv6) -> Option<PeerName> {
+    fn receiver(&self, ip: Ipv6) -> Option<PeerName> {
         let address = ip_addr(ip);
         self.allowed.owner(address).or_else(|| {
             self.allowed

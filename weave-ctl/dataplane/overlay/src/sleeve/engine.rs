@@ -151,7 +151,7 @@ impl SleeveEngine {
             events,
             divert: Arc::default(),
             on_demand: Arc::default(),
-            held: Arc::default(),
+            queued: Arc::default(),
             refusals: Arc::default(),
             start: Instant::now(),
         };
@@ -376,7 +376,7 @@ impl SleeveEngine {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         if let Some(sender) = sender.as_mut() {
-            sender.send_held(&self.published.get());
+            sender.send_queued(&self.published.get());
         }
     }
 

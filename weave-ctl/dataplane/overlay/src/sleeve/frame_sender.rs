@@ -175,7 +175,7 @@ impl FrameSender {
     }
 
     /// Asks the daemon to open the path to a peer, and keeps the frames until it is open.
-    pub(crate) fn hold(
+    pub(crate) fn enqueue(
         &mut self,
         reader: &mut SnapshotReader,
         peers: PeerPair,
@@ -183,7 +183,10 @@ impl FrameSender {
     ) {
         let context = Arc::clone(&self.context);
         let now = context.now();
-        let mut held = context.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = context
+            .queued
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
 
         if held.count_demand(now, peers.dst) {
             context.counters.drop_held.add(held.expire(now));
@@ -212,10 +215,10 @@ impl FrameSender {
     }
 
     /// Sends the held frames whose peers have got a path.
-    pub(crate) fn send_held(&mut self, snapshot: &SleeveSnapshot) {
+    pub(crate) fn send_queued(&mut self, snapshot: &SleeveSnapshot) {
         let mut held = self
             .context
-            .held
+            .queued
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let expired = held.expire(self.context.now());

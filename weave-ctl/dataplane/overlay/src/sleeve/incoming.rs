@@ -455,7 +455,7 @@ impl IncomingHalf {
         if snapshot.tables.on_demand.contains(&peers.dst) {
             return self
                 .sender
-                .hold(&mut self.reader, peers, &TapFrames::single(frame));
+                .enqueue(&mut self.reader, peers, &TapFrames::single(frame));
         }
 
         let counters = &self.sender.context.counters;

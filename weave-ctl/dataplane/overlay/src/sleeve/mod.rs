@@ -62,7 +62,6 @@ mod frame_sender;
 pub mod fuzzing;
 #[cfg(test)]
 mod golden_tests;
-mod held;
 pub(crate) mod icmp;
 mod incoming;
 pub(crate) mod macs;
@@ -72,6 +71,7 @@ mod outgoing;
 pub mod packet;
 pub mod peer;
 mod probe;
+mod queued;
 mod reassembly;
 #[cfg(test)]
 mod sample_tests;

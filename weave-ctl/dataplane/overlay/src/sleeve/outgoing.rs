@@ -247,7 +247,7 @@ impl OutgoingHalf {
 
     fn unicast(&mut self, snapshot: &SleeveSnapshot, peers: PeerPair, frames: &TapFrames<'_>) {
         if snapshot.tables.on_demand.contains(&peers.dst) {
-            self.sender.hold(&mut self.reader, peers, frames);
+            self.sender.enqueue(&mut self.reader, peers, frames);
         } else {
             self.sender.unicast(snapshot, peers, frames);
         }

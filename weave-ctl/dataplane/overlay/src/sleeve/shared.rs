@@ -10,8 +10,8 @@ use weave_types::name::PeerName;
 
 use super::allowed::AddressRefusals;
 use super::counters::ThreadCounters;
-use super::held::HeldFrames;
 use super::packet::Df;
+use super::queued::QueuedFrames;
 use super::socket::DualSocket;
 use super::{FrameSource, PathEvent};
 
@@ -55,7 +55,7 @@ pub(crate) struct ThreadContext {
     pub(crate) divert: Arc<OnceLock<Divert>>,
     pub(crate) on_demand: Arc<OnceLock<OnDemand>>,
     /// Frames of all threads that wait for a path.
-    pub(crate) held: Arc<Mutex<HeldFrames>>,
+    pub(crate) queued: Arc<Mutex<QueuedFrames>>,
     /// Refusals of all threads.
     pub(crate) refusals: Arc<AddressRefusals>,
     /// Start time of the engine.

@@ -79,19 +79,23 @@ fn frames(dst: [u8; 6], src: [u8; 6]) -> [Vec<u8>; 2] {
 
 /// Returns a complete VXLAN packet as on the underlay.
 fn vxlan(from: Ipv6, dst: u32, src: u32, hop_limit: u8, inner: &[u8]) -> Vec<u8> {
-    let mut packet = [&OWN_MAC[..], &NEIGHBOUR_MAC[..], &[0x86, 0xdd]].concat();
-    let udp = (inner.len() + 16) as u16;
-    packet.extend([0x60, 0, 0, 0]);
-    packet.extend(udp.to_be_bytes());
-    packet.extend([17, hop_limit]);
-    packet.extend([from, OUR_IP].map(ip_bytes).concat());
-    packet.extend([0xc0, 0x01]);
-    packet.extend(PORT.to_be_bytes());
-    packet.extend(udp.to_be_bytes());
-    packet.extend([0, 0, 8, 0, 0, 0]);
-    packet.extend((dst << 20 | src << 8).to_be_bytes());
-    packet.extend(inner);
-    packet
+    let datagram = vxlan_datagram(dst, src, inner);
+    let ip = Ipv6Header {
+        payload_length: datagram.len() as u16,
+        next_header: IpNumber::UDP,
+        hop_limit,
+        source: ip_bytes(from),
+        destination: ip_bytes(OUR_IP),
+        ..Ipv6Header::default()
+    };
+    [
+        &OWN_MAC[..],
+        &NEIGHBOUR_MAC,
+        &[0x86, 0xdd],
+        &ip.to_bytes(),
+        &datagram,
+    ]
+    .concat()
 }
 
 #[test]

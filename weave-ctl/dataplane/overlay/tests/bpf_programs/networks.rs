@@ -8,7 +8,7 @@ use weave_common::{AddressOwnerEntry, Ipv6};
 use weave_overlay::fastdp::networks::{memberships, subnets};
 use weave_overlay::fastdp::table::BpfHashMap;
 use weave_types::ipv6_range::Ipv6Range;
-use weave_types::network::{Network, NetworkEntry, NetworkHolder, NetworkStanding, Networks};
+use weave_types::network::{Network, NetworkEntry, NetworkReference, NetworkStanding, Networks};
 
 use super::flow_cache::on_one_cpu;
 use super::spoof::{arp_frame, behind_options, icmpv6, ipv6_with};
@@ -35,7 +35,7 @@ fn network_entry(name: &str, subnet: &str, state: NetworkStanding) -> NetworkEnt
         state,
         created: 0,
         users: Vec::new(),
-        local: BTreeSet::from([NetworkHolder::User]),
+        local: BTreeSet::from([NetworkReference::User]),
     }
 }
 

@@ -84,7 +84,7 @@ fn questions_for_a_known_address_are_not_flooded() {
         (
             "ns_to_owner",
             "ns_answered",
-            ipv6(TARGET.1.parse::<std::net::Ipv6Addr>().unwrap().octets()),
+            ipv6(TARGET.1.parse::<Ipv6Addr>().unwrap().octets()),
             discovery(135, LOCAL_MAC, own_ipv6, GROUP, TARGET.1),
             discovery(136, REMOTE_MAC, TARGET.1, LOCAL_MAC, TARGET.1),
             [

@@ -223,7 +223,7 @@ impl Endpoint {
 
     fn sign(&self, text: &str) -> u64 {
         let tag = hmac::sign(&self.key, text.as_bytes());
-        u64::from_be_bytes(tag.as_ref().first_chunk().copied().unwrap_or_default())
+        u64::from_be_bytes(std::array::from_fn(|index| tag.as_ref()[index]))
     }
 
     fn streams(&self) -> MutexGuard<'_, Streams> {

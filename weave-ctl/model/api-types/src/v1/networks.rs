@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_types::address::Cidr;
-use weave_types::network::{DEFAULT, NetworkEntry, NetworkHolder, NetworkName, NetworkUser};
+use weave_types::network::{DEFAULT, NetworkEntry, NetworkName, NetworkReference, NetworkUser};
 
 use super::{Access, Done, Route};
 use crate::network::NetworkState;
@@ -147,9 +147,9 @@ impl From<&NetworkUser> for NetworkHost {
             .holders
             .iter()
             .map(|holder| match holder {
-                NetworkHolder::User => NetworkUse::Created,
-                NetworkHolder::Docker(_) => NetworkUse::Docker,
-                NetworkHolder::Addresses => NetworkUse::Addresses,
+                NetworkReference::User => NetworkUse::Created,
+                NetworkReference::Docker(_) => NetworkUse::Docker,
+                NetworkReference::Addresses => NetworkUse::Addresses,
             })
             .collect();
         uses.dedup();

@@ -86,7 +86,7 @@ impl Inspector {
         });
         let is_container = targets
             .iter()
-            .any(|target| world.holders.contains_key(target));
+            .any(|target| world.owners.contains_key(target));
         if is_service || (is_container && !name_rules(world, address).has_names()) {
             return None;
         }
@@ -264,7 +264,7 @@ impl Inspector {
 fn is_inhabited(entry: &NetworkEntry, world: &World) -> bool {
     let subnet = IpNetwork::from(entry.network.subnet);
     world
-        .holders
+        .owners
         .range(subnet.network()..=subnet.broadcast())
         .next()
         .is_some()

@@ -77,7 +77,7 @@ impl Cni {
         root: &Path,
     ) -> Result<AddResult, CniError> {
         let _keeps_gateways = self.adding.read().await;
-        let network = self.hold_network(request).await?;
+        let network = self.acquire_network(request).await?;
 
         let mut request = request.clone();
         if let Some(network) = &network {

@@ -8,7 +8,7 @@ use weave_endpoints::{Error, Record, Runtime};
 use weave_firewall::expose::OWNER;
 use weave_firewall::gateway::Use;
 use weave_types::address::{Cidr, IpNetwork};
-use weave_types::network::{Network, NetworkHolder};
+use weave_types::network::{Network, NetworkReference};
 
 use super::Cni;
 use crate::error::{CniError, CniErrorCode};
@@ -23,7 +23,7 @@ const UNEXPOSED_LIMIT: Duration = Duration::from_secs(600);
 
 impl Cni {
     /// Finds or creates the named network of a request; `None` for the default network.
-    pub(super) async fn hold_network(
+    pub(super) async fn acquire_network(
         &self,
         request: &CniRequest,
     ) -> Result<Option<Network>, CniError> {
@@ -45,7 +45,10 @@ impl Cni {
             .map(|entry| entry.network.subnet);
         spec.subnet = spec.subnet.or(active);
 
-        match node.hold_network(spec, NetworkHolder::Addresses).await {
+        match node
+            .acquire_network(spec, NetworkReference::Addresses)
+            .await
+        {
             Err(weave_node::RequestError::BadRequest(why)) => Err(CniErrorCode::Config.error(why)),
             held => Ok(Some(held?)),
         }

@@ -17,7 +17,7 @@ use weave_netlink::Mac;
 use weave_node::{ReportDetail, RequestError};
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
-use weave_types::network::{Network, NetworkHolder, NetworkSpec, Networks};
+use weave_types::network::{Network, NetworkReference, NetworkSpec, Networks};
 
 use super::{PluginRefusal, successor};
 
@@ -132,7 +132,7 @@ async fn until_full(endpoints: &Endpoints, range: Cidr, excluded: &BTreeSet<Addr
 
         let mut taken = excluded.clone();
         for address in report
-            .holders
+            .owners
             .into_keys()
             .chain(plugin_addresses(endpoints).await)
         {
@@ -167,8 +167,8 @@ impl PluginBackend for Endpoints {
     }
 
     async fn hold(&self, spec: NetworkSpec) -> Result<Network, PluginRefusal> {
-        let holder = NetworkHolder::Docker(spec.name.to_string());
-        match self.control().node.hold_network(spec, holder).await {
+        let holder = NetworkReference::Docker(spec.name.to_string());
+        match self.control().node.acquire_network(spec, holder).await {
             Err(RequestError::Stopping) => Err(PluginRefusal::NotRunning),
             held => held.map_err(PluginRefusal::Named),
         }
@@ -178,7 +178,7 @@ impl PluginBackend for Endpoints {
         let released = self
             .control()
             .node
-            .release_network(NetworkHolder::Docker(name.to_owned()));
+            .release_network(NetworkReference::Docker(name.to_owned()));
         released.await.map_err(PluginRefusal::Named)
     }
 
@@ -193,7 +193,7 @@ impl PluginBackend for Endpoints {
 
         let subnet = IpNetwork::from(subnet);
         Ok(report
-            .holders
+            .owners
             .keys()
             .any(|ip| subnet.contains(*ip) && !own.contains(ip)))
     }

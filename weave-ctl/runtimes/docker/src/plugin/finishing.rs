@@ -37,7 +37,7 @@ pub(crate) async fn complete(
     host: &DockerHost,
     ns: &Netns,
     container: &DockerContainer,
-    occasion: FinishingTrigger,
+    trigger: FinishingTrigger,
 ) -> Result<(), NetError> {
     let netlink = host.endpoints.netlink();
     let _only_one = host
@@ -50,7 +50,7 @@ pub(crate) async fn complete(
     if routes::has_default(&guest).await?
         && let Some(port) = gwbridge::GwbridgePort::find(netlink, ns).await?
     {
-        if occasion == FinishingTrigger::Join {
+        if trigger == FinishingTrigger::Join {
             port.confine_starting(&guest).await?;
         }
         check_hairpin(&port, container);
@@ -59,7 +59,7 @@ pub(crate) async fn complete(
     correct_hosts(
         container,
         &plugin_pair::interfaces(netlink, &guest).await?,
-        occasion,
+        trigger,
     );
 
     Ok(())
@@ -126,7 +126,7 @@ pub(crate) fn correct_hosts_early(container: &DockerContainer, address: IpAddr) 
 fn correct_hosts(
     container: &DockerContainer,
     interfaces: &[PluginInterface],
-    occasion: FinishingTrigger,
+    trigger: FinishingTrigger,
 ) {
     if interfaces.is_empty() {
         return;
@@ -142,7 +142,7 @@ fn correct_hosts(
     });
 
     // A running container may have put anything into the file.
-    if edited.is_ok() || occasion == FinishingTrigger::Join {
+    if edited.is_ok() || trigger == FinishingTrigger::Join {
         for interface in interfaces {
             hosts_file::FEATURE.record_at(interface.port.index, edited.as_ref().copied());
         }

@@ -12,7 +12,7 @@ use weave_api_types::Notice;
 use weave_process::problems;
 use weave_types::address::Cidr;
 use weave_types::network::{
-    self, GatewayChoice, Network, NetworkEntry, NetworkHolder, NetworkSpec, Networks,
+    self, GatewayChoice, Network, NetworkEntry, NetworkReference, NetworkSpec, Networks,
 };
 use weave_types::usable;
 
@@ -258,7 +258,7 @@ impl<B: PluginBackend> Plugin<B> {
         };
 
         let table = self.backend.networks();
-        let holder = NetworkHolder::Docker(name.clone());
+        let holder = NetworkReference::Docker(name.clone());
         let is_held = table
             .all()
             .iter()
@@ -470,7 +470,7 @@ impl<B: PluginBackend> Plugin<B> {
         let table = self.backend.networks();
         for entry in table.all() {
             for holder in &entry.local {
-                if let NetworkHolder::Docker(name) = holder {
+                if let NetworkReference::Docker(name) = holder {
                     self.release_unused(name).await;
                 }
             }

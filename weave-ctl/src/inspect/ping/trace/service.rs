@@ -46,7 +46,7 @@ impl ConnectionTrace<'_> {
                     call: Some((Arc::clone(call), port)),
                     ..PingPair::new(
                         client,
-                        self.view.holder(backend.ip()),
+                        self.view.owner(backend.ip()),
                         vec![backend.ip()],
                         target,
                     )

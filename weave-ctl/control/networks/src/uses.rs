@@ -6,7 +6,7 @@ use std::time::Duration;
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::network::{
-    MAX_NETWORKS, Network, NetworkHolder, NetworkName, NetworkSpec, NetworkStanding, Networks,
+    MAX_NETWORKS, Network, NetworkName, NetworkReference, NetworkSpec, NetworkStanding, Networks,
 };
 
 use crate::channel::{HostNetworkUse, NetworkDefinition};
@@ -18,13 +18,13 @@ const LEASE: Duration = Duration::from_secs(60);
 const SHORT_LEASE: Duration = Duration::from_secs(1);
 
 /// Uses of this host. Their subnets are disjoint.
-pub(crate) struct NetworkHolds {
+pub(crate) struct NetworkUses {
     uses: BTreeMap<Network, HostNetworkUse>,
-    /// Time until which a network keeps [`NetworkHolder::Addresses`] without an address.
+    /// Time until which a network keeps [`NetworkReference::Addresses`] without an address.
     leases: BTreeMap<Network, Now>,
 }
 
-impl NetworkHolds {
+impl NetworkUses {
     pub(crate) fn new(uses: &[HostNetworkUse]) -> Self {
         Self {
             uses: uses
@@ -53,9 +53,9 @@ impl NetworkHolds {
     pub(crate) fn pinned(
         &self,
         spec: &NetworkSpec,
-        holder: &NetworkHolder,
+        holder: &NetworkReference,
     ) -> Option<NetworkDefinition> {
-        let is_fixed = matches!(holder, NetworkHolder::Docker(_)) || spec.subnet.is_some();
+        let is_fixed = matches!(holder, NetworkReference::Docker(_)) || spec.subnet.is_some();
         if !is_fixed {
             return None;
         }
@@ -72,16 +72,16 @@ impl NetworkHolds {
     }
 
     /// Adds a client's holder to a network, and takes it from other networks with that name.
-    pub(crate) fn hold(
+    pub(crate) fn acquire(
         &mut self,
         now: Now,
         definition: NetworkDefinition,
-        holder: &NetworkHolder,
+        holder: &NetworkReference,
     ) -> Result<(), NetworkError> {
         let network = definition.network.clone();
         self.add(definition, holder.clone())?;
 
-        if *holder == NetworkHolder::Addresses {
+        if *holder == NetworkReference::Addresses {
             self.leases.insert(network, now + LEASE);
         } else {
             self.release(holder, |other| {
@@ -94,7 +94,7 @@ impl NetworkHolds {
     fn add(
         &mut self,
         definition: NetworkDefinition,
-        holder: NetworkHolder,
+        holder: NetworkReference,
     ) -> Result<(), NetworkError> {
         if let Some(used) = self.uses.get_mut(&definition.network) {
             used.holders.insert(holder);
@@ -127,7 +127,7 @@ impl NetworkHolds {
     /// Takes a holder from the selected networks.
     pub(crate) fn release(
         &mut self,
-        holder: &NetworkHolder,
+        holder: &NetworkReference,
         is_selected: impl Fn(&Network) -> bool,
     ) {
         for (network, used) in &mut self.uses {
@@ -140,7 +140,7 @@ impl NetworkHolds {
 
     /// Carries out `weave network rm` on this host.
     pub(crate) fn remove(&mut self, name: &NetworkName) {
-        self.release(&NetworkHolder::User, |network| network.name == *name);
+        self.release(&NetworkReference::User, |network| network.name == *name);
     }
 
     /// Holds exactly the networks in which this host has addresses, and those with a lease. Returns
@@ -165,26 +165,26 @@ impl NetworkHolds {
                 *until = (now + SHORT_LEASE).min(*until);
             }
             // The table has room for the network, and no other one of this host overlaps it.
-            let _ = self.add(NetworkDefinition::from(*entry), NetworkHolder::Addresses);
+            let _ = self.add(NetworkDefinition::from(*entry), NetworkReference::Addresses);
         }
 
         self.leases.retain(|_, until| now < *until);
         let leased: BTreeSet<_> = self.leases.keys().cloned().collect();
-        self.release(&NetworkHolder::Addresses, |network| {
+        self.release(&NetworkReference::Addresses, |network| {
             !inhabited.contains_key(network) && !leased.contains(network)
         });
         others
     }
 
-    /// Moves [`NetworkHolder::User`] from superseded networks to the older ones, so that the former
-    /// end with their containers.
+    /// Moves [`NetworkReference::User`] from superseded networks to the older ones, so that the
+    /// former end with their containers.
     pub(crate) fn follow_winners(&mut self, now: Now, table: &Networks) {
         for entry in table.all() {
             if entry.state != NetworkStanding::Active
                 && self
                     .uses
                     .get(&entry.network)
-                    .is_some_and(|used| used.holders.contains(&NetworkHolder::User))
+                    .is_some_and(|used| used.holders.contains(&NetworkReference::User))
                 && let Some(winner) = table.named(entry.network.name.as_str())
             {
                 self.remove(&entry.network.name);
@@ -200,7 +200,7 @@ impl NetworkHolds {
                 }
 
                 // If the two overlap, the other hosts keep the name.
-                let _ = self.hold(now, winner.into(), &NetworkHolder::User);
+                let _ = self.acquire(now, winner.into(), &NetworkReference::User);
             }
         }
     }

@@ -27,14 +27,14 @@ const FRAME_OVERHEAD: usize = 64;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Frame that waits.
-pub(crate) struct HeldFrame {
+pub(crate) struct QueuedFrame {
     /// Peer on whose host the frame was captured.
     pub(crate) src: PeerName,
     pub(crate) bytes: Vec<u8>,
     since: Now,
 }
 
-impl HeldFrame {
+impl QueuedFrame {
     fn size(&self) -> usize {
         self.bytes.len() + FRAME_OVERHEAD
     }
@@ -56,12 +56,12 @@ impl HeldUsage {
         self.by_sender.get(&sender).copied().unwrap_or_default()
     }
 
-    fn add(&mut self, frame: &HeldFrame) {
+    fn add(&mut self, frame: &QueuedFrame) {
         self.total += frame.size();
         *self.by_sender.entry(frame.sender()).or_default() += frame.size();
     }
 
-    fn remove(&mut self, frame: &HeldFrame) {
+    fn remove(&mut self, frame: &QueuedFrame) {
         self.total -= frame.size();
         match self.of(frame.sender()) - frame.size() {
             0 => self.by_sender.remove(&frame.sender()),
@@ -72,19 +72,19 @@ impl HeldUsage {
 
 #[derive(Default)]
 struct HeldQueue {
-    frames: VecDeque<HeldFrame>,
+    frames: VecDeque<QueuedFrame>,
     usage: HeldUsage,
     report_at: Now,
 }
 
 /// Waiting frames, by destination peer.
 #[derive(Default)]
-pub(crate) struct HeldFrames {
+pub(crate) struct QueuedFrames {
     queues: BTreeMap<PeerName, HeldQueue>,
     usage: HeldUsage,
 }
 
-impl HeldFrames {
+impl QueuedFrames {
     /// Notes a frame for a peer, and returns whether the daemon has to be told.
     pub(crate) fn count_demand(&mut self, now: Now, dst: PeerName) -> bool {
         let queue = self.queues.entry(dst).or_default();
@@ -98,7 +98,7 @@ impl HeldFrames {
 
     /// Adds a frame. Returns `false` if there is no room.
     pub(crate) fn push(&mut self, now: Now, src: PeerName, dst: PeerName, bytes: Vec<u8>) -> bool {
-        let frame = HeldFrame {
+        let frame = QueuedFrame {
             src,
             bytes,
             since: now,
@@ -140,7 +140,7 @@ impl HeldFrames {
     pub(crate) fn take(
         &mut self,
         has_path: impl Fn(PeerName) -> bool,
-    ) -> Vec<(PeerName, HeldFrame)> {
+    ) -> Vec<(PeerName, QueuedFrame)> {
         let mut frames = Vec::new();
         for (dst, queue) in self.queues.extract_if(.., |dst, _| has_path(*dst)) {
             for frame in queue.frames {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     /// Adds frames until one is refused, and returns their number.
-    fn fill(held: &mut HeldFrames, now: Now, dst: u64) -> usize {
+    fn fill(held: &mut QueuedFrames, now: Now, dst: u64) -> usize {
         let accepted = (0..)
             .take_while(|_| held.push(now, name(1), name(dst), vec![0; 1024 - FRAME_OVERHEAD]));
         accepted.count()
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn no_peer_takes_all_room_and_old_frames_give_theirs_back() {
-        let mut held = HeldFrames::default();
+        let mut held = QueuedFrames::default();
         let counts = Vec::from_iter((2..20).map(|dst| fill(&mut held, Now::ZERO, dst)));
         assert_eq!(counts[..16], [256; 16]);
         assert_eq!(counts[16..], [0; 2]);
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn one_container_leaves_room_for_the_others() {
-        let mut held = HeldFrames::default();
+        let mut held = QueuedFrames::default();
         for dst in 2..100 {
             fill(&mut held, Now::ZERO, dst);
         }

@@ -17,7 +17,7 @@ use crate::wire::rcode;
 
 /// Maximum number of held UDP queries of one server. Further ones are dropped, and their clients
 /// repeat them.
-pub(crate) const MAX_HELD: usize = 1024;
+pub(crate) const MAX_DELAYED: usize = 1024;
 /// Interval at which a held query is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which a held query fails. Only a start that hangs takes longer.
@@ -88,11 +88,11 @@ pub(crate) async fn answer(shared: &DnsServerState, mut request: DnsRequest) -> 
             None => shared.upstream(builder.bypasses_docker),
         };
         match verdict {
-            QueryVerdict::Hold if builder.unchecked.is_empty() => {
+            QueryVerdict::Delay if builder.unchecked.is_empty() => {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
-            QueryVerdict::Hold => {
+            QueryVerdict::Delay => {
                 shared
                     .outside
                     .check(std::mem::take(&mut builder.unchecked), upstream)

@@ -51,7 +51,7 @@ struct StandbySocket {
 }
 
 /// State of the standby process. Its methods must be called inside a tokio runtime.
-pub(super) struct SocketHolder {
+pub(super) struct SocketKeeper {
     pub(super) daemon: DaemonPresence,
     pub(super) data_dir: PathBuf,
     run_dir: PathBuf,
@@ -59,7 +59,7 @@ pub(super) struct SocketHolder {
     pub(super) last_heartbeat: Instant,
 }
 
-impl SocketHolder {
+impl SocketKeeper {
     pub(super) fn new(paths: &Paths) -> Self {
         Self {
             daemon: DaemonPresence::EXPECTED,
@@ -78,7 +78,7 @@ impl SocketHolder {
     }
 
     /// Holds a socket, in place of any other with the same key.
-    pub(super) fn hold(&mut self, key: SocketKey, socket: OwnedFd, creator: SocketCreator) {
+    pub(super) fn keep(&mut self, key: SocketKey, socket: OwnedFd, creator: SocketCreator) {
         let inode = |socket: &OwnedFd| fstat(socket).map(|status| status.st_ino);
         match self.sockets.get(&key) {
             Some(held) if inode(&held.socket) == inode(&socket) => return,
@@ -179,7 +179,7 @@ impl SocketHolder {
             if !self.sockets.contains_key(&key)
                 && let Ok(socket) = dns.bind(&key)
             {
-                self.hold(key, socket, SocketCreator::Weave);
+                self.keep(key, socket, SocketCreator::Weave);
             }
         }
     }
@@ -203,7 +203,7 @@ impl SocketHolder {
                 None => self.daemon.duty(key, held.unserved),
             };
             match duty {
-                SocketDuty::Hold => held.responder = None,
+                SocketDuty::Wait => held.responder = None,
                 SocketDuty::Answer => held.answer(key, self.daemon, &self.data_dir, dns),
                 SocketDuty::Close => obsolete.push(key.clone()),
             }
