@@ -2,8 +2,8 @@
 //! weave adopts it.
 
 use weave_containers::{
-    AddressRequest, CallId, EndpointId, JoiningContainer, StartOutcome, StartRefusal, StartStep,
-    StartingContainer, TrackerEvent,
+    AddressRequest, CallId, DockerNetworkId, EndpointId, JoiningContainer, StartOutcome,
+    StartRefusal, StartStep, StartingContainer, TrackerEvent,
 };
 use weave_types::address::Cidr;
 
@@ -36,7 +36,7 @@ impl Host {
 
         let request = AddressRequest {
             endpoint,
-            network_id: "shop".to_owned(),
+            network_id: DockerNetworkId::new("shop"),
             address: Cidr {
                 addr: container.address.into(),
                 prefix_len: 24,

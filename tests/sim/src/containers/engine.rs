@@ -11,8 +11,8 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use weave_containers::{
-    CallId, ContainerChange, ContainerId, ContainerList, EndpointId, JoinRequest, SandboxObstacle,
-    TrackerEvent,
+    CallId, ContainerChange, ContainerId, ContainerList, DockerNetworkId, EndpointId, JoinRequest,
+    SandboxObstacle, TrackerEvent,
 };
 
 use super::{Host, ScheduledEvent};
@@ -503,7 +503,7 @@ impl Host {
 
         let request = JoinRequest {
             endpoint: run.port.as_ref().unwrap().endpoint.clone(),
-            network_id: "weave".to_owned(),
+            network_id: DockerNetworkId::new("weave"),
             namespace_path: format!("netns/{}", run.pid),
             has_namespace: run.has_namespace,
             wants_multicast_route: true,

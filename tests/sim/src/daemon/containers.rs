@@ -18,6 +18,7 @@ use weave_policy::document::Document;
 use weave_policy::explain::objection;
 use weave_policy::workload::Port;
 use weave_types::address::{Address, Cidr};
+use weave_types::owner::OwnerId;
 use weave_types::sources::Sources;
 
 use super::{Daemon, DaemonEvent};
@@ -45,12 +46,12 @@ pub(crate) struct Containers {
 
 impl Containers {
     /// Returns the containers with their addresses in the subnet `range`.
-    pub(super) fn attached(&self, range: Cidr) -> Vec<(String, Vec<Cidr>)> {
+    pub(super) fn attached(&self, range: Cidr) -> Vec<(OwnerId, Vec<Cidr>)> {
         self.ports
             .iter()
             .map(|(id, (_, addr))| {
                 (
-                    id.clone(),
+                    id.as_str().into(),
                     vec![Cidr {
                         addr: *addr,
                         ..range

@@ -44,8 +44,8 @@ impl World<Daemon> {
             addr,
             ..self.nodes[node].launch.range
         };
-        let allocate = |owner, subnet, early| NodeRequest::Allocate {
-            owner,
+        let allocate = |owner: String, subnet, early| NodeRequest::Allocate {
+            owner: owner.into(),
             subnet,
             preference: weave_ipam::operations::AddressPreference::default(),
             is_container: true,
@@ -58,11 +58,11 @@ impl World<Daemon> {
             ClientRequest::Network(request) => NodeRequest::Network(request),
             ClientRequest::AllocateEarly(owner) => allocate(owner, None, true),
             ClientRequest::Confirm(owner, addr) => NodeRequest::Confirm {
-                owner,
+                owner: owner.into(),
                 cidr: cidr(addr),
             },
             ClientRequest::Claim(owner, addr) => NodeRequest::Claim {
-                owner,
+                owner: owner.into(),
                 // Users may claim an address with a prefix other than that of the default subnet.
                 cidr: Cidr {
                     addr,
@@ -70,7 +70,10 @@ impl World<Daemon> {
                 },
                 options: ClaimOptions::default(),
             },
-            ClientRequest::Release(owner) => NodeRequest::Release { owner, addr: None },
+            ClientRequest::Release(owner) => NodeRequest::Release {
+                owner: owner.into(),
+                addr: None,
+            },
             ClientRequest::Depart => NodeRequest::Depart,
             ClientRequest::Leave => NodeRequest::Leave,
             ClientRequest::ConfirmRestore { force } => NodeRequest::ConfirmRestore { force },
@@ -83,14 +86,14 @@ impl World<Daemon> {
                 ..PeersToDial::default()
             }),
             ClientRequest::Name { name, exists: true } => NodeRequest::AddName {
-                owner: NAME_OWNER.to_owned(),
+                owner: NAME_OWNER.into(),
                 scope: Default::default(),
                 addr: address(node).ip(),
                 name,
                 unless_removed: false,
             },
             ClientRequest::NameAddress(name, addr) => NodeRequest::AddName {
-                owner: NAME_OWNER.to_owned(),
+                owner: NAME_OWNER.into(),
                 scope: Default::default(),
                 addr: Ipv4Addr::from(addr).into(),
                 name,

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use weave_compat::data::ExportedStateFile;
-use weave_docker::{DockerError, copy_into, has_container};
+use weave_docker::plugin::record::PluginRecord;
+use weave_docker::{DockerError, EngineUrl, copy_into, has_container};
 use weave_host_net::migration::{self, WeaveNetMode};
 use weave_host_net::pair;
 use weave_netlink::{NetError, Netlink};
@@ -24,9 +25,17 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Place at which Weave Net will read its state.
 pub(super) enum ExportDestination {
     /// [`DATA_CONTAINER`] of the Docker engine at this address.
-    Container(String),
+    Container(EngineUrl),
     File(PathBuf),
     DataDirectory,
+}
+
+/// Returns the engine of the last daemon, if it has the [`DATA_CONTAINER`].
+async fn engine_with_data(record: &PluginRecord) -> Result<Option<&EngineUrl>, DockerError> {
+    let docker = record.engine()?;
+    Ok(has_container(docker, DATA_CONTAINER)
+        .await?
+        .then_some(docker))
 }
 
 impl ExportDestination {
@@ -59,13 +68,13 @@ impl ExportDestination {
             return Ok(Self::File(file));
         }
 
-        let docker = stop::plugin_record(env).docker;
+        let record = stop::plugin_record(env);
         let nl = Netlink::current().await?;
         let has_docker = nl.find_link(&env.docker_bridge).await?.is_some();
-        let problem = match has_container(&docker, DATA_CONTAINER).await {
-            Ok(true) => return Ok(Self::Container(docker)),
+        let problem = match engine_with_data(&record).await {
+            Ok(Some(docker)) => return Ok(Self::Container(docker.clone())),
             Err(DockerError::Unreachable(_)) if !has_docker => return Ok(Self::DataDirectory),
-            Ok(false) => format!(
+            Ok(None) => format!(
                 "there is no container {DATA_CONTAINER}. Create it with 'docker create --name {DATA_CONTAINER} --label \
                  weavevolumes -v /{DATA_CONTAINER} weaveworks/weavedb'"
             ),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
-use std::path::Path;
 use std::time::Duration;
 
 use weave_daemon::host_key;
@@ -90,7 +89,7 @@ pub(super) async fn warnings(env: &Env) -> Vec<String> {
 async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
     let engine = stop::plugin_record(env).docker;
     let mut losses: BTreeSet<_> =
-        weave_daemon::standby::container_losses(&env.paths.run_dir, &engine)
+        weave_daemon::standby::container_losses(&env.paths.run_dir, engine.as_ref())
             .await
             .into_iter()
             .collect();
@@ -141,10 +140,7 @@ pub(super) fn advice(env: &Env, remains: ClusterLeftovers) -> Vec<String> {
 
 fn may_have_docker(env: &Env) -> bool {
     let engine = stop::plugin_record(env).docker;
-    match engine.strip_prefix("unix://") {
-        Some(socket) => Path::new(socket).exists(),
-        None => !engine.is_empty(),
-    }
+    engine.is_some_and(|engine| !engine.is_missing_socket())
 }
 
 /// Only a running daemon can tell a clone from its original, so the advice names that exception.

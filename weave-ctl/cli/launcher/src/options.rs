@@ -13,6 +13,7 @@ use weave_client::within;
 use weave_config::{Layer, OptionEntry, OptionOrigin, file};
 use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
+use weave_docker::EngineUrl;
 use weave_docker::options::ActivationMode;
 use weave_types::file_names;
 
@@ -88,7 +89,10 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
             path_value(Some(options.paths.data_dir.as_path())),
         ),
         ("dns-listen-address", json!(dns.map(|dns| &dns.address))),
-        ("docker-api", json!(options.docker_api)),
+        (
+            "docker-api",
+            json!(options.docker_api.as_ref().map_or("", EngineUrl::as_str)),
+        ),
         ("ipalloc-default-subnet", json!(subnet)),
         ("name", json!(report.map(|report| &report.router.name))),
         ("nickname", json!(nickname)),
@@ -218,7 +222,7 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
 
     // Other users can't read private keys.
     if need_root().is_ok() {
-        launch::check_tls(&options.proxy, &options.docker_api)?;
+        launch::check_tls(&options.proxy, options.docker_api.as_ref())?;
     }
 
     // A line that is overridden now counts again after `options unset`.
@@ -282,7 +286,7 @@ fn change(env: &Env, edit: impl FnOnce(&mut ConfigLayers) -> Outcome) -> Result<
     edit(&mut new)?;
     new.check_change(&old)?;
     let checked = launch::checked(&new, env)?;
-    launch::check_tls(&checked.proxy, &checked.docker_api)?;
+    launch::check_tls(&checked.proxy, checked.docker_api.as_ref())?;
 
     let running = RunningDaemon::find(env)?;
     if matches!(running, RunningDaemon::Service)

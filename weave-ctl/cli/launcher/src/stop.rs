@@ -22,7 +22,7 @@ use weave_docker::plugin::network::{
 };
 use weave_docker::plugin::options::{DockerNetworkStore, FILE_NAME};
 use weave_docker::plugin::record::PluginRecord;
-use weave_docker::{DEFAULT_HOST, DockerError};
+use weave_docker::{DEFAULT_HOST, DockerError, EngineUrl};
 use weave_doctor::{HostFacts, joining};
 use weave_operations::container::all_records;
 use weave_process::exiting::is_exiting;
@@ -273,11 +273,7 @@ async fn warn_of_proxy(env: &Env) {
 pub(super) fn plugin_record(env: &Env) -> PluginRecord {
     PluginRecord::read(&env.paths.run_dir).unwrap_or_else(|| PluginRecord {
         bridge_ipam: String::new(),
-        docker: env
-            .docker_host
-            .as_deref()
-            .unwrap_or(DEFAULT_HOST)
-            .to_owned(),
+        docker: EngineUrl::new(env.docker_host.as_deref().unwrap_or(DEFAULT_HOST)),
         driver: MESH_DRIVER.to_owned(),
         sockets: Vec::new(),
     })
@@ -287,14 +283,15 @@ pub(super) fn plugin_record(env: &Env) -> PluginRecord {
 /// while the returned lock is held.
 pub(super) async fn remove_network(env: &Env, keep_for: KeepFor) -> Option<NetworkLock> {
     let record = plugin_record(env);
-    if record.docker.is_empty() || record.driver.is_empty() {
+    let docker = record.docker.as_ref()?;
+    if record.driver.is_empty() {
         return None;
     }
 
     let mut lock = None;
     let removing = async {
         lock = lock_network(&env.paths.run_dir).await;
-        network::remove(&record.docker, &record.driver, keep_for).await
+        network::remove(docker, &record.driver, keep_for).await
     };
     let removed = tokio::time::timeout(STOP_TIMEOUT, removing).await;
 
@@ -311,8 +308,8 @@ pub(super) async fn remove_network(env: &Env, keep_for: KeepFor) -> Option<Netwo
 /// Removes all networks of weave's drivers. Without the plugin, Docker would wait for them at each
 /// start, and delay all other containers. Returns the lock like [`remove_network`].
 async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
-    let record = plugin_record(env);
-    if record.docker.is_empty() || !standby::is_needed_by_docker(&env.paths) {
+    let docker = plugin_record(env).docker?;
+    if !standby::is_needed_by_docker(&env.paths) {
         return None;
     }
 
@@ -320,7 +317,7 @@ async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
     let networks = DockerNetworkStore::load(env.paths.data_dir.join(FILE_NAME));
     for id in networks.ids() {
         // Package scripts discard standard error, so all messages go to standard output.
-        match network::remove_by_force(&record.docker, &id).await {
+        match network::remove_by_force(&docker, &id).await {
             Ok(Some(RemovedDockerNetwork { name, disconnected })) => {
                 for container in disconnected {
                     out(&format!(

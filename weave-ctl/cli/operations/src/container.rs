@@ -143,7 +143,7 @@ pub(super) async fn find(
 
     for known in records.into_iter().map(|record| record.container) {
         if let Ok(found) = weave_docker::container::resolve(&known.id).await
-            && found.id == known.id
+            && found.id.as_str() == known.id
         {
             return Ok(ResolvedContainer::of_docker(found, text));
         }

@@ -153,7 +153,7 @@ pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
         };
         let is_known = client.send(&request).await?.is_known;
 
-        let recorded = records.into_iter().map(|record| record.owner);
+        let recorded = records.into_iter().map(|record| String::from(record.owner));
         owners.extend(recorded.filter(|owner| !owner.is_empty()));
         match found {
             Ok(running) => owners.extend([running.opened.id]),

@@ -1,10 +1,9 @@
 //! Creates and removes named networks, together with this host's Docker networks for them
 //! (docs/reference/networks.md).
 
-use std::path::Path;
-
 use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo, RemoveNetwork};
+use weave_docker::EngineUrl;
 use weave_docker::plugin::network::named::{self, ExistingDockerNetwork};
 use weave_docker::plugin::record::PluginRecord;
 use weave_types::network::NetworkName;
@@ -24,19 +23,15 @@ enum InDocker {
 async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
     let has_plugin = env.client().report().await?.plugin.is_some();
     let plugin = match PluginRecord::read(&env.paths.run_dir) {
-        Some(plugin)
-            if has_plugin && !plugin.docker.is_empty() && !plugin.bridge_ipam.is_empty() =>
-        {
-            plugin
-        }
+        Some(plugin) if has_plugin && !plugin.bridge_ipam.is_empty() => plugin,
         _ => return Ok(InDocker::Unavailable),
     };
 
     // A host without Docker has nothing to warn of.
     if plugin
         .docker
-        .strip_prefix("unix://")
-        .is_some_and(|socket| !Path::new(socket).exists())
+        .as_ref()
+        .is_none_or(EngineUrl::is_missing_socket)
     {
         return Ok(InDocker::Unavailable);
     }

@@ -150,7 +150,7 @@ fn owned(value: &[u8]) -> Result<BTreeMap<u64, OwnedRecord>, ImportFailure> {
             .map(cidr)
             .collect::<Result<_, _>>()?;
         let record = OwnedRecord {
-            id: id.as_str("ownedAddresses")?.to_owned(),
+            id: id.as_str("ownedAddresses")?.into(),
             is_container: data.bool("IsContainer")?,
             cidrs,
         };

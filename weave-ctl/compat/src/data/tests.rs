@@ -20,7 +20,7 @@ fn records(legacy: &LegacyState) -> Vec<(String, bool, Vec<String>)> {
                 .cidrs
                 .iter()
                 .map(|c| format!("{}/{}", Ipv4Addr::from(c.addr), c.prefix_len));
-            (r.id.clone(), r.is_container, cidrs.collect())
+            (r.id.to_string(), r.is_container, cidrs.collect())
         })
         .collect();
     records.sort();
@@ -137,7 +137,7 @@ fn a_written_file_has_the_same_content() {
                 prefix_len: 12,
             }];
             let record = OwnedRecord {
-                id: format!("{n:064x}"),
+                id: format!("{n:064x}").into(),
                 is_container: true,
                 cidrs,
             };

@@ -13,6 +13,7 @@ use weave_ipam::operations::ClaimOptions;
 use weave_node::RequestError;
 use weave_node_handle::AllocateOptions;
 use weave_types::address::Cidr;
+use weave_types::owner::OwnerId;
 use weave_types::usable;
 
 use super::ControlRouteState;
@@ -20,9 +21,9 @@ use super::params::Params;
 use super::{RouteResult, bad_request, parse_ip};
 
 /// Owners with their addresses.
-type Owners = Vec<(String, Vec<Cidr>)>;
+type Owners = Vec<(OwnerId, Vec<Cidr>)>;
 /// Owner, address and prefix length in a path.
-type WithCidr = Path<(String, String, String)>;
+type WithCidr = Path<(OwnerId, String, String)>;
 
 pub(super) fn routes() -> Router<ControlRouteState> {
     Router::new()
@@ -40,7 +41,7 @@ pub(super) fn routes() -> Router<ControlRouteState> {
 
 async fn allocate(
     State(control): State<ControlRouteState>,
-    Path(id): Path<String>,
+    Path(id): Path<OwnerId>,
     params: Params,
 ) -> RouteResult {
     allocate_from(&control, &id, None, &params).await
@@ -56,7 +57,7 @@ async fn allocate_in(
 
 async fn allocate_from(
     control: &ControlRouteState,
-    id: &str,
+    id: &OwnerId,
     subnet: Option<Cidr>,
     params: &Params,
 ) -> RouteResult {
@@ -120,7 +121,7 @@ async fn owners_called(control: &ControlRouteState, id: &str) -> Result<Owners, 
     });
 
     if owners.is_empty() {
-        owners.push((id.to_owned(), own));
+        owners.push((id.into(), own));
     }
 
     Ok(owners)
@@ -136,7 +137,7 @@ async fn lookup_in(
 async fn owned(State(control): State<ControlRouteState>) -> RouteResult {
     #[derive(Serialize)]
     struct Owner {
-        containerid: String,
+        containerid: OwnerId,
         addrs: Vec<Cidr>,
     }
     #[derive(Serialize)]
@@ -165,7 +166,7 @@ async fn free(
     let owner = owners
         .iter()
         .find(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == addr));
-    let owner = owner.map_or(&id, |(owner, _)| owner);
+    let owner = owner.map_or(id.as_str(), |(owner, _)| owner);
 
     let released = control.node.release(owner, Some(addr)).await;
     released.map_err(|e| prefixed("Unable to free: ", e))?;

@@ -13,6 +13,7 @@ use weave_names::entry::{self, DnsEntryId};
 use weave_names::names::NameFilter;
 use weave_node::RequestError;
 use weave_node_handle::IfRemoved;
+use weave_types::owner::OwnerId;
 
 use super::ControlRouteState;
 use super::params::Params;
@@ -56,7 +57,7 @@ pub(super) fn routes() -> Router<ControlRouteState> {
 
 async fn add(
     State(control): State<ControlRouteState>,
-    Path((id, ip)): Path<(String, String)>,
+    Path((id, ip)): Path<(OwnerId, String)>,
     params: Params,
 ) -> RouteResult {
     let addr = parse_ip(&ip)?;
@@ -87,7 +88,7 @@ async fn remove_all(State(control): State<ControlRouteState>, params: Params) ->
 
 async fn remove_container(
     State(control): State<ControlRouteState>,
-    Path(id): Path<String>,
+    Path(id): Path<OwnerId>,
     params: Params,
 ) -> RouteResult {
     let filter = NameFilter {
@@ -99,7 +100,7 @@ async fn remove_container(
 
 async fn remove_address(
     State(control): State<ControlRouteState>,
-    Path((id, ip)): Path<(String, String)>,
+    Path((id, ip)): Path<(OwnerId, String)>,
     params: Params,
 ) -> RouteResult {
     let filter = NameFilter {

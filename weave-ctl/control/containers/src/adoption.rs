@@ -6,7 +6,7 @@
 //! is, and moves it to the weave bridge. Until then that veth leads nowhere.
 
 use crate::start::StartStage;
-use crate::{ContainerId, EndpointId, SavedContainer, StartRefusal, StartStep};
+use crate::{ContainerId, DockerNetworkId, EndpointId, SavedContainer, StartRefusal, StartStep};
 
 /// What is known about an endpoint on a named network when Docker calls `RequestAddress`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub struct AddressRequest {
     /// same one.
     pub endpoint: EndpointId,
     /// Docker's ID of the network.
-    pub network_id: String,
+    pub network_id: DockerNetworkId,
     /// Address that Docker is about to get, with the prefix length of the subnet.
     pub address: weave_types::address::Cidr,
     pub mac: [u8; 6],

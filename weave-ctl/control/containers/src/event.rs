@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::{AddressRequest, CallId, ContainerId, EndpointId, StartOutcome, UpdateOutcome};
+use crate::{
+    AddressRequest, CallId, ContainerId, DockerNetworkId, EndpointId, StartOutcome, UpdateOutcome,
+};
 
 /// Something that the tracker has to know.
 #[derive(Clone, Debug)]
@@ -109,7 +111,7 @@ pub struct ContainerList {
 pub struct JoinRequest {
     pub endpoint: EndpointId,
     /// Docker's ID of the network.
-    pub network_id: String,
+    pub network_id: DockerNetworkId,
     /// File on which Docker mounts the container's network namespace.
     pub namespace_path: String,
     /// Whether the namespace is already mounted there.

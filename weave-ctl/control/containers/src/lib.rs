@@ -42,7 +42,7 @@ mod update;
 pub use action::{CallAnswer, JoinAdmission, RuleProblem, StartRefusal, TrackerAction};
 pub use adoption::{AddressRequest, StartingContainer};
 pub use event::{ContainerChange, ContainerList, JoinRequest, TrackerEvent};
-pub use id::{CallId, ContainerId, EndpointId};
+pub use id::{CallId, ContainerId, DockerNetworkId, EndpointId};
 pub use obstacle::SandboxObstacle;
 pub use saved::{ImageConfig, SavedContainer, StopSettings};
 pub use start::{JoiningContainer, Restriction, StartOutcome, StartStep};

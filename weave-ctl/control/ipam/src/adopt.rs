@@ -8,6 +8,7 @@ use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
+use weave_types::owner::OwnerId;
 
 use super::allocator::Allocator;
 use super::conflicts::{RingConflict, RingConflictKind};
@@ -24,11 +25,11 @@ const MAX_ADOPTIONS: usize = 16;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdoptionOutcome {
     /// Addresses that stay in use.
-    pub kept: Vec<(String, Cidr)>,
+    pub kept: Vec<(OwnerId, Cidr)>,
     /// Addresses in use elsewhere, whose containers need new ones.
-    pub lost: Vec<(String, Cidr)>,
+    pub lost: Vec<(OwnerId, Cidr)>,
     /// Addresses whose new owner has not replied yet.
-    pub waiting: Vec<(String, Cidr)>,
+    pub waiting: Vec<(OwnerId, Cidr)>,
 }
 
 /// Adoption whose reply is pending.
@@ -36,7 +37,7 @@ pub struct AdoptionOutcome {
 pub(super) struct PendingAdoption {
     pub(crate) request: RequestId,
     since: Now,
-    addresses: Vec<(String, Cidr)>,
+    addresses: Vec<(OwnerId, Cidr)>,
 }
 
 impl Allocator {

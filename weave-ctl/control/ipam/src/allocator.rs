@@ -30,6 +30,7 @@ use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
+use weave_types::owner::OwnerId;
 
 use super::bootstrap::RingBootstrap;
 use super::conflicts::Conflicts;
@@ -344,11 +345,11 @@ impl Allocator {
 
     /// Returns the addresses in use on this host that are [managed](Self::managed), with their
     /// owners' IDs.
-    pub(super) fn addresses_in_range(&self) -> Vec<(String, Cidr)> {
+    pub(super) fn addresses_in_range(&self) -> Vec<(OwnerId, Cidr)> {
         let addresses = self.owned.addresses();
         addresses
             .filter(|(_, cidr)| self.manages(cidr.addr))
-            .map(|(id, cidr)| (id.to_owned(), cidr))
+            .map(|(id, cidr)| (id.clone(), cidr))
             .collect()
     }
 

@@ -210,7 +210,7 @@ fn example_of_the_specification() {
     );
 
     let owned = net.allocators[0].owned();
-    assert_eq!(owned[2], ("10.2.0.2".to_owned(), vec![cidr("10.2.0.2/16")]));
+    assert_eq!(owned[2], ("10.2.0.2".into(), vec![cidr("10.2.0.2/16")]));
     let holders = |address| {
         ["foo", ANONYMOUS].map(|id| net.allocators[0].has_address(id, cidr(address).addr))
     };
@@ -557,7 +557,7 @@ fn dead_containers_keep_their_addresses_for_a_while() {
     net.allocators[0].container_destroyed("fixed");
     assert_eq!(owner_ids(&net), "c d fixed e");
 
-    net.allocators[0].retain_containers(&["d".to_owned()]);
+    net.allocators[0].retain_containers(&["d".into()]);
     assert_eq!(owner_ids(&net), "d fixed e");
     assert_eq!(net.allocate(0, "new", "10.2.0.0/16"), some("10.2.0.1/16"));
 }
@@ -609,7 +609,7 @@ fn containers_that_died_without_contact_to_docker_are_released() {
     }
 
     let died = |net: &mut AllocatorNetwork| {
-        net.at(0, |a, out| a.containers_died_except(out, &["b".to_owned()]))
+        net.at(0, |a, out| a.containers_died_except(out, &["b".into()]))
     };
     died(&mut net);
     net.out.now = Duration::from_secs(20);
@@ -619,7 +619,7 @@ fn containers_that_died_without_contact_to_docker_are_released() {
 
     net.out.now = Duration::from_secs(31);
     net.at(0, |a, out| a.tick(out));
-    let owners: Vec<String> = net.allocators[0]
+    let owners: Vec<_> = net.allocators[0]
         .owned()
         .into_iter()
         .map(|(id, _)| id)

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use weave_mesh::channel::{Channel, Neighbour};
+use weave_types::owner::OwnerId;
 
 use super::adopt::AdoptionOutcome;
 use super::allocator::Allocator;
@@ -44,9 +45,9 @@ fn texts(allocator: &Allocator) -> Vec<String> {
     allocator.conflicts().map(|c| c.text.clone()).collect()
 }
 
-fn owned_addresses(list: &[(&str, &str)]) -> Vec<(String, weave_types::address::Cidr)> {
+fn owned_addresses(list: &[(&str, &str)]) -> Vec<(OwnerId, weave_types::address::Cidr)> {
     list.iter()
-        .map(|(id, address)| ((*id).to_owned(), cidr(address)))
+        .map(|(id, address)| ((*id).into(), cidr(address)))
         .collect()
 }
 

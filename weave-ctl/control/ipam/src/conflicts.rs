@@ -221,7 +221,7 @@ impl Allocator {
         let refused = self.refused_orphans();
         let lost = self.orphans.lost.values().chain(&refused);
         let lost = lost.map(|lost| weave_api_types::LostAddress {
-            ident: lost.id.clone(),
+            ident: lost.id.to_string(),
             address: std::net::Ipv4Addr::from(lost.cidr.addr).to_string(),
             peer: lost.owner.to_string(),
             nickname: self.peers.nickname(lost.owner),

@@ -7,6 +7,7 @@ use tracing::info;
 use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::{Address, Cidr, Range};
+use weave_types::owner::OwnerId;
 
 use super::allocator::Allocator;
 use super::operations::IpamError;
@@ -20,7 +21,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct DelayedReleases {
     /// Dead containers that still have addresses, with the time of death.
-    pub(crate) dead: HashMap<String, Now>,
+    pub(crate) dead: HashMap<OwnerId, Now>,
     /// Addresses that are assigned to network interfaces on this host.
     pub(crate) attached: HashSet<Address>,
     /// Addresses that are spared for the successors of containers, each until a time.
@@ -44,7 +45,7 @@ impl Allocator {
             // without delay.
             self.containers
                 .dead
-                .insert(id.to_owned(), out.now().max(Duration::from_nanos(1)));
+                .insert(id.into(), out.now().max(Duration::from_nanos(1)));
         }
         self.cancel_pending(|pending| pending == id);
     }
@@ -124,7 +125,7 @@ impl Allocator {
 
     /// Releases the addresses of all containers that are not in `running`. Called when the daemon
     /// starts.
-    pub fn retain_containers(&mut self, running: &[String]) {
+    pub fn retain_containers(&mut self, running: &[OwnerId]) {
         for id in self.containers_except(running) {
             info!(container = %id, "releasing the addresses of a container that is not running");
             self.release_container(&id, Now::ZERO);
@@ -143,14 +144,14 @@ impl Allocator {
         let mut addresses = self.owned.addresses_of(id).iter();
         let is_attached = addresses.any(|cidr| self.containers.attached.contains(&cidr.addr));
         if is_attached || self.free_all(id) == Err(IpamError::NotSaved) {
-            self.containers.dead.insert(id.to_owned(), died);
+            self.containers.dead.insert(id.into(), died);
         }
     }
 
     /// Marks all containers that are not in `running` as dead, after a time without contact to
     /// Docker. Their addresses stay reserved as after any death: Docker may have restarted and be
     /// about to start the containers again.
-    pub fn containers_died_except(&mut self, out: &dyn ChannelContext, running: &[String]) {
+    pub fn containers_died_except(&mut self, out: &dyn ChannelContext, running: &[OwnerId]) {
         for id in self.containers_except(running) {
             if !self.containers.dead.contains_key(&id) {
                 self.container_died(out, &id);
@@ -170,8 +171,8 @@ impl Allocator {
         self.owned.addresses_of(id)
     }
 
-    fn containers_except(&self, running: &[String]) -> Vec<String> {
-        let running: HashSet<&str> = running.iter().map(String::as_str).collect();
+    fn containers_except(&self, running: &[OwnerId]) -> Vec<OwnerId> {
+        let running: HashSet<&str> = running.iter().map(OwnerId::as_str).collect();
         let records = self.owned.records();
         let stopped = records.filter(|r| r.is_container && !running.contains(r.id.as_str()));
         stopped.map(|r| r.id.clone()).collect()
@@ -182,7 +183,7 @@ impl Allocator {
 
         // Removed containers, and containers found dead at the daemon's start, have no time of
         // death and no grace period.
-        let expired: Vec<(String, Now)> = self
+        let expired: Vec<(OwnerId, Now)> = self
             .containers
             .dead
             .extract_if(|_, died| died.is_zero() || now.saturating_sub(*died) > GRACE_PERIOD)

@@ -16,6 +16,7 @@ use weave_types::Now;
 use weave_types::address::{Address, Cidr, CidrError, Range};
 use weave_types::name::PeerName;
 use weave_types::network::NetworkName;
+use weave_types::owner::OwnerId;
 
 use super::adopt::{AdoptionOutcome, PendingAdoption};
 use super::allocator::Allocator;
@@ -148,7 +149,7 @@ pub(super) struct PendingOperations {
 #[derive(Debug)]
 pub(super) struct PendingAllocation {
     request: RequestId,
-    pub(crate) id: String,
+    pub(crate) id: OwnerId,
     pub(crate) subnet: Cidr,
     preference: AddressPreference,
     kind: OwnerKind,
@@ -199,7 +200,7 @@ impl ClaimOptions {
 #[derive(Debug)]
 pub(super) struct AddressClaim {
     request: RequestId,
-    pub(crate) id: String,
+    pub(crate) id: OwnerId,
     pub(crate) cidr: Cidr,
     options: ClaimOptions,
     tries: u32,
@@ -213,10 +214,10 @@ impl PendingOperations {
 }
 
 /// Returns the owner ID under which an address is recorded for the caller `id`; see [`ANONYMOUS`].
-fn recorded_id(id: &str, addr: Address) -> String {
+fn recorded_id(id: &str, addr: Address) -> OwnerId {
     match id {
-        ANONYMOUS => Ipv4Addr::from(addr).to_string(),
-        id => id.to_owned(),
+        ANONYMOUS => Ipv4Addr::from(addr).to_string().into(),
+        id => id.into(),
     }
 }
 
@@ -276,7 +277,7 @@ impl Allocator {
         if self.admit(request) {
             let allocate = PendingAllocation {
                 request,
-                id: id.to_owned(),
+                id: id.into(),
                 subnet,
                 preference,
                 kind,
@@ -541,7 +542,7 @@ impl Allocator {
 
     /// Returns all owner IDs with their addresses, in order of allocation.
     #[must_use]
-    pub fn owned(&self) -> Vec<(String, Vec<Cidr>)> {
+    pub fn owned(&self) -> Vec<(OwnerId, Vec<Cidr>)> {
         let records = self.owned.records();
         records.map(|r| (r.id.clone(), r.cidrs.clone())).collect()
     }

@@ -10,6 +10,7 @@ use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
+use weave_types::owner::OwnerId;
 
 use super::allocator::Allocator;
 use super::message::IpamUnicast;
@@ -45,7 +46,7 @@ pub(super) struct RecoveryRequest {
 /// Address that its new owner has refused to return.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LostAddress {
-    pub(crate) id: String,
+    pub(crate) id: OwnerId,
     pub(crate) cidr: Cidr,
     /// Peer that owns the address now.
     pub(crate) owner: PeerName,
@@ -63,7 +64,7 @@ impl Allocator {
 
     /// Returns all orphaned addresses, each with the ID of the container or other user on this
     /// host.
-    pub(super) fn orphans(&self) -> Vec<(String, Cidr)> {
+    pub(super) fn orphans(&self) -> Vec<(OwnerId, Cidr)> {
         if !self.orphans.exist {
             return Vec::new();
         }
@@ -72,7 +73,7 @@ impl Allocator {
             .owned
             .addresses()
             .filter(|(_, c)| self.is_orphan(c.addr));
-        orphans.map(|(id, cidr)| (id.to_owned(), cidr)).collect()
+        orphans.map(|(id, cidr)| (id.clone(), cidr)).collect()
     }
 
     /// Returns the addresses that a host with a key keeps asking for, although their new owners
@@ -84,7 +85,7 @@ impl Allocator {
             .collect()
     }
 
-    fn refused_orphan(&self, id: String, cidr: Cidr) -> Option<LostAddress> {
+    fn refused_orphan(&self, id: OwnerId, cidr: Cidr) -> Option<LostAddress> {
         let request = self.orphans.requests.get(&cidr.addr)?;
         if !self.has_host_keys() {
             return None;
@@ -187,7 +188,7 @@ impl Allocator {
             return;
         }
 
-        let id = id.to_owned();
+        let id = id.clone();
         self.orphans.requests.remove(&addr);
         warn!(
             %cidr, container = %id, peer = %self.full_name(owner),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 use weave_types::address::{Address, Cidr};
+use weave_types::owner::OwnerId;
 
 /// Kind of an address's owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub enum OwnerKind {
 /// Addresses of one ID: a container, `weave:expose`, or the text of an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedRecord {
-    pub id: String,
+    pub id: OwnerId,
     /// Whether Docker events apply to the ID.
     pub is_container: bool,
     /// Addresses in order of allocation.
@@ -30,7 +31,7 @@ pub struct OwnedRecord {
 pub(super) struct OwnedAddresses {
     /// Records by sequence number, so that listings are in order of allocation.
     records: BTreeMap<u64, OwnedRecord>,
-    by_id: HashMap<String, u64>,
+    by_id: HashMap<OwnerId, u64>,
     by_addr: HashMap<Address, u64>,
     next: u64,
     /// Numbers of the records changed since [`OwnedAddresses::take_changes`].
@@ -76,9 +77,9 @@ impl OwnedAddresses {
     }
 
     /// Returns each address with its owner's ID.
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = (&str, Cidr)> {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = (&OwnerId, Cidr)> {
         let records = self.records.values();
-        records.flat_map(|r| r.cidrs.iter().map(|cidr| (r.id.as_str(), *cidr)))
+        records.flat_map(|r| r.cidrs.iter().map(|cidr| (&r.id, *cidr)))
     }
 
     fn get(&self, id: &str) -> Option<&OwnedRecord> {
@@ -108,10 +109,10 @@ impl OwnedAddresses {
             return;
         }
 
-        let key = *self.by_id.entry(id.to_owned()).or_insert(self.next);
+        let key = *self.by_id.entry(id.into()).or_insert(self.next);
         self.next = self.next.max(key.saturating_add(1));
         let record = self.records.entry(key).or_insert_with(|| OwnedRecord {
-            id: id.to_owned(),
+            id: id.into(),
             is_container,
             cidrs: Vec::new(),
         });

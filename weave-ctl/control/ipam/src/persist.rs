@@ -290,7 +290,7 @@ mod tests {
                     })
                     .collect();
                 let record = |n: u64, addr| OwnedRecord {
-                    id: n.to_string(),
+                    id: n.to_string().into(),
                     is_container: false,
                     cidrs: vec![Cidr {
                         addr,

@@ -660,7 +660,7 @@ impl IpamSimulation {
         let disks: BTreeMap<usize, Vec<String>> = (0..self.nodes.len())
             .map(|n| {
                 let records = self.nodes[n].disk.iter().flat_map(|d| d.owned.values());
-                (n, records.map(|r| r.id.clone()).collect())
+                (n, records.map(|r| r.id.to_string()).collect())
             })
             .collect();
 

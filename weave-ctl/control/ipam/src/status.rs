@@ -64,7 +64,7 @@ impl Allocator {
 
         let claims = self.pending.claims.iter();
         let claims = claims.map(|claim| weave_api_types::PendingClaim {
-            ident: claim.id.clone(),
+            ident: claim.id.to_string(),
             cidr: weave_api_types::ClaimedCidr {
                 addr: Ipv4Addr::from(claim.cidr.addr).to_string(),
                 prefix_len: claim.cidr.prefix_len,

@@ -31,6 +31,7 @@ use weave_mesh::records::{ChannelLimits, OriginShares, Provenance};
 use weave_types::Now;
 use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 use weave_types::name::PeerName;
+use weave_types::owner::OwnerId;
 
 use self::ipv6::{IPV4_ONLY_NAME, RANGE_NAME, is_internal};
 use self::merge::PendingDnsEntry;
@@ -87,7 +88,7 @@ pub enum NameError {
 /// Filter for entries of this host. An entry matches if all given fields match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NameFilter {
-    pub container: Option<String>,
+    pub container: Option<OwnerId>,
     pub addr: Option<IpAddr>,
     /// Name in the form accepted by [`Names::register`]; case-sensitive.
     pub name: Option<String>,
@@ -390,7 +391,7 @@ impl Names {
 
         if is_rescoped {
             let earlier = NameFilter {
-                container: Some(owner.to_owned()),
+                container: Some(owner.into()),
                 addr: Some(addr),
                 name: Some(hostname.clone()),
             };

@@ -175,7 +175,7 @@ fn filter_fields_are_combined() {
     }
 
     let filter = |container: Option<&str>, addr: Option<u8>, name: Option<&str>| NameFilter {
-        container: container.map(str::to_owned),
+        container: container.map(Into::into),
         addr: addr.map(ip),
         name: name.map(str::to_owned),
     };
@@ -207,7 +207,7 @@ fn names_of_stopped_containers_are_deleted() {
     names.remove_container(&mut out, "d1");
     assert_eq!(containers_named_a(&names), ["d2", "weave:extern"]);
 
-    names.remove_stopped_containers(&mut out, &["d3".to_owned()], |id| id.starts_with('d'));
+    names.remove_stopped_containers(&mut out, &["d3".into()], |id| id.starts_with('d'));
     assert_eq!(containers_named_a(&names), ["weave:extern"]);
 }
 

@@ -335,7 +335,7 @@ impl DnsSimulation {
         let by_name = self.rng.random_bool(0.5);
 
         let filter = NameFilter {
-            container: Some(crate::entry::NameScope::split(container).0.to_owned()),
+            container: Some(crate::entry::NameScope::split(container).0.into()),
             name: by_name.then(|| format!("{name}.weave.local")),
             addr: None,
         };

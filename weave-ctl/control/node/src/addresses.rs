@@ -7,6 +7,7 @@ use weave_ipam::operations::{self as ipam, ClaimOptions, IpamError};
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
+use weave_types::owner::OwnerId;
 
 use crate::request::Answer;
 use crate::{ContainerLife, Reply, RequestError, RequestId, is_docker_id};
@@ -33,7 +34,7 @@ struct AddressLayout {
 
 /// Returns whether the container with this ID is attached with the address of `wanted`, whatever
 /// its prefix length.
-fn is_attached_with(containers: &[(String, Vec<Cidr>)], id: &str, wanted: Cidr) -> bool {
+fn is_attached_with(containers: &[(OwnerId, Vec<Cidr>)], id: &str, wanted: Cidr) -> bool {
     containers
         .iter()
         .filter(|(other, _)| other == id)
@@ -96,7 +97,7 @@ impl HostAllocator {
     pub(crate) fn claim_attached(
         &mut self,
         out: &mut dyn ChannelContext,
-        containers: &[(String, Vec<Cidr>)],
+        containers: &[(OwnerId, Vec<Cidr>)],
     ) {
         let all = containers.iter();
         for (id, cidr) in all.flat_map(|(id, cidrs)| cidrs.iter().map(move |cidr| (id, *cidr))) {

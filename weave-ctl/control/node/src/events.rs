@@ -19,6 +19,7 @@ use weave_types::address::{Cidr, Range};
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
+use weave_types::owner::OwnerId;
 
 use crate::multicast::{Filters, Groups};
 use crate::names::ZoneUpdate;
@@ -64,14 +65,14 @@ pub enum NodeInput {
     /// All addresses of this host.
     HostAddresses(BTreeSet<IpAddr>),
     /// Answer to [`NodeOutput::FindAttached`]: owners of attached interfaces, with their addresses.
-    Attached(Vec<(String, Vec<Cidr>)>),
+    Attached(Vec<(OwnerId, Vec<Cidr>)>),
     /// IPv6 addresses that the containers of this host have.
     ContainerIpv6(BTreeSet<Ipv6Addr>),
     /// Multicast groups to which this host and its containers listen; `None` for all.
     Groups(Option<Groups>),
     Container(ContainerLife),
     /// Readiness of the running Docker container with this ID.
-    Readiness(String, weave_names::entry::Readiness),
+    Readiness(OwnerId, weave_names::entry::Readiness),
     /// Message for the [unicast channel](crate::unicast) of a peer. It is dropped if no route leads
     /// there.
     Unicast(PeerName, Vec<u8>),
@@ -113,12 +114,12 @@ pub struct NodeHandshake {
 /// News from the container runtime, with container IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerLife {
-    Started(String),
-    Died(String),
-    Destroyed(String),
+    Started(OwnerId),
+    Died(OwnerId),
+    Destroyed(OwnerId),
     /// Complete list of running containers. `first`: it is the first since the daemon has started.
     Running {
-        ids: Vec<String>,
+        ids: Vec<OwnerId>,
         first: bool,
     },
 }

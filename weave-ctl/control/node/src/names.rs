@@ -24,6 +24,7 @@ use weave_types::hostname::strip_domain;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 use weave_types::network::Network;
+use weave_types::owner::OwnerId;
 
 use self::remote::RemoteNames;
 use crate::{ContainerLife, RequestError, Updates, is_docker_id};
@@ -69,7 +70,7 @@ fn implied(range: Option<&Ipv6Range>, addr: Ipv4Addr) -> Option<Ipv6Addr> {
 /// Returns whether an event of the runtime shows that a container has ended.
 fn has_ended(life: &ContainerLife, container: &str) -> bool {
     match life {
-        ContainerLife::Died(id) => container == id,
+        ContainerLife::Died(id) => id == container,
         ContainerLife::Running { ids, .. } => ids.iter().all(|id| id != container),
         ContainerLife::Started(_) | ContainerLife::Destroyed(_) => false,
     }
@@ -121,9 +122,9 @@ pub(crate) struct NameTable {
     /// automatically again.
     removed: BTreeSet<String>,
     /// Docker containers with names from an earlier run, which may have ended meanwhile.
-    restored: BTreeSet<String>,
+    restored: BTreeSet<OwnerId>,
     /// Docker containers that are not ready. Their saved names say so too.
-    unready: BTreeSet<String>,
+    unready: BTreeSet<OwnerId>,
     unsaved: Updates,
 }
 
@@ -174,7 +175,7 @@ impl NameTable {
             };
 
             if EntryTags::of(container).is_some_and(|tags| tags.is_unready) {
-                self.unready.insert(owner.to_owned());
+                self.unready.insert(owner.into());
             }
             if marked != container {
                 self.unsaved.insert(key.clone(), None);
@@ -186,7 +187,7 @@ impl NameTable {
                 tracing::warn!(%error, %hostname, "cannot register a name again");
             }
             self.restored
-                .extend(is_docker_id(owner).then(|| owner.to_owned()));
+                .extend(is_docker_id(owner).then(|| owner.into()));
         }
 
         if let Some(range) = self.ipv6 {
@@ -253,7 +254,7 @@ impl NameTable {
     ) {
         let is_changed = match readiness {
             Readiness::Ready => self.unready.remove(id),
-            Readiness::Unready => self.unready.insert(id.to_owned()),
+            Readiness::Unready => self.unready.insert(id.into()),
         };
         if is_changed {
             self.names.set_readiness(out, id, readiness);

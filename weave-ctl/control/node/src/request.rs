@@ -20,6 +20,7 @@ use weave_names::names::NameFilter;
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
 use weave_types::network::Network;
+use weave_types::owner::OwnerId;
 
 use crate::policy::{PolicyRequest, PolicyView};
 use crate::{NodeReport, ReportDetail, TrustRequest};
@@ -31,7 +32,7 @@ pub enum NodeRequest {
     /// a container are released when it ends. With `early` the answer does not wait for the disk;
     /// [`NodeRequest::Confirm`] does.
     Allocate {
-        owner: String,
+        owner: OwnerId,
         subnet: Option<Cidr>,
         preference: AddressPreference,
         is_container: bool,
@@ -39,33 +40,33 @@ pub enum NodeRequest {
     },
     /// Waits until an address that was allocated early is saved.
     Confirm {
-        owner: String,
+        owner: OwnerId,
         cidr: Cidr,
     },
     /// Records an address that the client has chosen.
     Claim {
-        owner: String,
+        owner: OwnerId,
         cidr: Cidr,
         options: ClaimOptions,
     },
     /// Returns the addresses of an owner, in the default subnet for `None`: [`Reply::Addresses`].
     Lookup {
-        owner: String,
+        owner: OwnerId,
         subnet: Option<Cidr>,
     },
     /// Returns the addresses of an owner in all subnets, also unsaved ones; none without address
     /// allocation: [`Reply::Addresses`].
-    AddressesOf(String),
+    AddressesOf(OwnerId),
     /// Returns all owners: [`Reply::Owners`].
     Owners,
     /// Releases one address of an owner, or all, with the names at them.
     Release {
-        owner: String,
+        owner: OwnerId,
         addr: Option<Address>,
     },
     /// Same as [`NodeRequest::Release`], but succeeds if there is nothing to release.
     ReleaseOwned {
-        owner: String,
+        owner: OwnerId,
         addr: Option<Address>,
     },
     /// Takes an address for no owner, if it is free in this host's space and its subnet has plenty:
@@ -115,7 +116,7 @@ pub enum NodeRequest {
     Confirmations(weave_membership::roster::PublicKey),
     /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
     AddName {
-        owner: String,
+        owner: OwnerId,
         /// `None` for that of the container at the address.
         scope: Option<NameScope>,
         addr: IpAddr,
@@ -266,7 +267,7 @@ replies! {
     Address(Cidr),
     Addresses(Vec<Cidr>),
     /// Owners with their addresses.
-    Owners(Vec<(String, Vec<Cidr>)>),
+    Owners(Vec<(OwnerId, Vec<Cidr>)>),
     Adopted(AdoptionOutcome),
     /// Number of addresses that were taken over; `None` without address allocation.
     Removed(Option<u32>),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::time::timeout;
+use weave_docker::EngineUrl;
 use weave_endpoints::{Endpoints, Record};
 use weave_inspect::messages::{ContainerState, Wanted};
 use weave_inspect::{Attachment, Attachments};
@@ -15,8 +16,12 @@ use weave_types::address::IpNetwork;
 /// Time limit for each source. A hung Docker must not make this host look down.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the inspector's source. `docker` is the address of the engine, or empty.
-pub(crate) fn source(endpoints: Endpoints, docker: String, data_dir: PathBuf) -> Attachments {
+/// Returns the inspector's source. `docker` is the address of the engine, if there is one.
+pub(crate) fn source(
+    endpoints: Endpoints,
+    docker: Option<EngineUrl>,
+    data_dir: PathBuf,
+) -> Attachments {
     Box::new(move |wanted| {
         list(endpoints.clone(), docker.clone(), data_dir.clone(), wanted).boxed()
     })
@@ -24,17 +29,18 @@ pub(crate) fn source(endpoints: Endpoints, docker: String, data_dir: PathBuf) ->
 
 async fn list(
     endpoints: Endpoints,
-    docker: String,
+    docker: Option<EngineUrl>,
     data_dir: PathBuf,
     wanted: Wanted,
 ) -> Vec<Attachment> {
+    let docker = docker.as_ref().filter(|_| wanted.states);
     let matching = async |key: &'static str, value: &'static str| {
-        if !wanted.states || docker.is_empty() {
+        let Some(docker) = docker else {
             return Vec::new();
-        }
+        };
         let ids = timeout(
             TIMEOUT,
-            weave_docker::container::ids_matching(&docker, key, value),
+            weave_docker::container::ids_matching(docker, key, value),
         )
         .await;
         ids.ok().and_then(Result::ok).unwrap_or_default()
@@ -45,12 +51,12 @@ async fn list(
         endpoints.records(|record| wanted.states || !record.is_stopped()),
     );
     let stopped = async {
-        if !wanted.states || docker.is_empty() {
+        let Some(docker) = docker else {
             return Vec::new();
-        }
+        };
         let listed = timeout(
             TIMEOUT,
-            weave_docker::plugin::stopped::list(&docker, &data_dir),
+            weave_docker::plugin::stopped::list(docker, &data_dir),
         )
         .await;
         listed.ok().and_then(Result::ok).unwrap_or_default()

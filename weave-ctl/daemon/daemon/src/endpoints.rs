@@ -50,7 +50,7 @@ impl ContainerAdapters {
             is_dns_address_chosen: options.dns.as_ref().is_some_and(|dns| dns.listen.is_some()),
             is_kubernetes: options.policy.kubernetes,
             allows_ip_annotation: options.config.ip_annotation,
-            follows_docker: !options.docker_api.is_empty(),
+            follows_docker: options.docker_api.is_some(),
         };
 
         let dns = control.dns.clone();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_dns_server::server::PORT;
+use weave_docker::EngineUrl;
 pub use weave_docker::options::{ActivationMode, PluginOptions, ProxyOptions};
 use weave_firewall::AcceptedTraffic;
 use weave_ipam::mode::InitMode;
@@ -57,8 +58,8 @@ pub struct LaunchOptions {
     pub ipam: Option<IpamOptions>,
     /// WeaveDNS; `None` if disabled.
     pub dns: Option<DnsOptions>,
-    /// Docker's API endpoint; empty if Docker is not used.
-    pub docker_api: String,
+    /// Docker's API endpoint; `None` if Docker is not used.
+    pub docker_api: Option<EngineUrl>,
     /// Docker network plugins; `None` if disabled.
     pub plugin: Option<PluginOptions>,
     /// Settings of the Kubernetes node; `None` on other hosts.

@@ -204,7 +204,7 @@ fn merge_addresses(
 
     // The hold takes these off the bridge, perhaps before the daemon has seen them.
     add(OwnedRecord {
-        id: EXPOSE.to_owned(),
+        id: EXPOSE.into(),
         is_container: false,
         cidrs: on_bridge.to_vec(),
     });

@@ -262,10 +262,10 @@ pub(crate) async fn find_attached(host: Arc<SharedHost>) {
         let containers = ps::list_attached(&host.nl, &host.config.options.weave_bridge).await?;
         let containers = containers
             .into_iter()
-            .map(|container| (container.id, container.cidrs));
+            .map(|container| (container.id.into(), container.cidrs));
         Ok::<_, NetError>(
             containers
-                .chain([(expose::OWNER.to_owned(), exposed)])
+                .chain([(expose::OWNER.into(), exposed)])
                 .collect(),
         )
     };

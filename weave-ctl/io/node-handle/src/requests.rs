@@ -25,6 +25,7 @@ use weave_policy::document::{Document, DocumentId};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
 use weave_types::network::{GatewayChoice, Network, NetworkName, NetworkReference, NetworkSpec};
+use weave_types::owner::OwnerId;
 
 use crate::peer_names::ParsedPeers;
 use crate::{NodeHandle, ReplyValue};
@@ -187,11 +188,11 @@ impl NodeHandle {
     /// If the subnet is outside the range, the container ends, or the disk fails.
     pub async fn allocate(
         &self,
-        owner: &str,
+        owner: &OwnerId,
         allocation: AllocateOptions,
     ) -> Result<Cidr, RequestError> {
         self.ask_with_retry(|| NodeRequest::Allocate {
-            owner: owner.to_owned(),
+            owner: owner.clone(),
             subnet: allocation.subnet,
             preference: allocation.preference.clone(),
             is_container: allocation.is_container,
@@ -204,9 +205,9 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the change cannot be saved.
-    pub async fn confirm(&self, owner: &str, cidr: Cidr) -> Result<(), RequestError> {
+    pub async fn confirm(&self, owner: &OwnerId, cidr: Cidr) -> Result<(), RequestError> {
         self.ask_with_retry(|| NodeRequest::Confirm {
-            owner: owner.to_owned(),
+            owner: owner.clone(),
             cidr,
         })
         .await
@@ -218,12 +219,12 @@ impl NodeHandle {
     /// If another owner has the address, or the disk fails.
     pub async fn claim(
         &self,
-        owner: &str,
+        owner: &OwnerId,
         cidr: Cidr,
         options: ClaimOptions,
     ) -> Result<(), RequestError> {
         self.ask_with_retry(|| NodeRequest::Claim {
-            owner: owner.to_owned(),
+            owner: owner.clone(),
             cidr,
             options,
         })
@@ -240,7 +241,7 @@ impl NodeHandle {
         subnet: Option<Cidr>,
     ) -> Result<Vec<Cidr>, RequestError> {
         self.ask_with_retry(|| NodeRequest::Lookup {
-            owner: owner.to_owned(),
+            owner: owner.into(),
             subnet,
         })
         .await
@@ -251,14 +252,14 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn addresses_of(&self, owner: &str) -> Result<Vec<Cidr>, RequestError> {
-        self.ask(NodeRequest::AddressesOf(owner.to_owned())).await
+        self.ask(NodeRequest::AddressesOf(owner.into())).await
     }
 
     /// Returns all owners with their addresses.
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
-    pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
+    pub async fn owners(&self) -> Result<Vec<(OwnerId, Vec<Cidr>)>, RequestError> {
         self.ask_with_retry(|| NodeRequest::Owners).await
     }
 
@@ -268,7 +269,7 @@ impl NodeHandle {
     /// If the owner has no such address, or the disk fails.
     pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
         self.ask_with_retry(|| NodeRequest::Release {
-            owner: owner.to_owned(),
+            owner: owner.into(),
             addr,
         })
         .await
@@ -284,7 +285,7 @@ impl NodeHandle {
         addr: Option<Address>,
     ) -> Result<(), RequestError> {
         self.ask_with_retry(|| NodeRequest::ReleaseOwned {
-            owner: owner.to_owned(),
+            owner: owner.into(),
             addr,
         })
         .await
@@ -381,13 +382,13 @@ impl NodeHandle {
     /// If the name is refused, or the disk fails.
     pub async fn add_name(
         &self,
-        (owner, scope): (&str, Option<&NameScope>),
+        (owner, scope): (&OwnerId, Option<&NameScope>),
         addr: IpAddr,
         name: &str,
         if_removed: IfRemoved,
     ) -> Result<(), RequestError> {
         self.ask_with_retry(|| NodeRequest::AddName {
-            owner: owner.to_owned(),
+            owner: owner.clone(),
             scope: scope.cloned(),
             addr,
             name: name.to_owned(),

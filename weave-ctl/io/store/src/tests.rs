@@ -30,7 +30,7 @@ fn state(addresses: u32) -> PersistedIpam {
         prefix_len: 12,
     };
     let record = OwnedRecord {
-        id: "weave:expose".to_owned(),
+        id: "weave:expose".into(),
         is_container: false,
         cidrs: (0..addresses).map(cidr).collect(),
     };
@@ -265,7 +265,7 @@ fn changes_are_applied_incrementally() {
         ..entry
     };
     let added = OwnedRecord {
-        id: "c2".to_owned(),
+        id: "c2".into(),
         ..state(1).owned[&7].clone()
     };
 

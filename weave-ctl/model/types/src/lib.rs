@@ -12,6 +12,7 @@ pub mod hostname;
 pub mod ipv6_range;
 pub mod name;
 pub mod network;
+pub mod owner;
 pub mod path_table;
 pub mod paths;
 pub mod routes;

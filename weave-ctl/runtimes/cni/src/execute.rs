@@ -230,7 +230,7 @@ impl Cni {
             let is_inside = both.is_some_and(|(own, given)| own.is(given));
             record.runtime == Runtime::Unknown
                 && record.interface.name == *ifname
-                && (is_inside || record.owner == *container)
+                && (is_inside || record.owner == container.as_str())
         };
 
         let adopted = self.endpoints.records(is_meant).await.pop();

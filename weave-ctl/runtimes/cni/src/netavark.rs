@@ -12,7 +12,7 @@ use super::call::PluginCall;
 use super::config::{Config, Ipam};
 use super::error::{CniError, CniErrorCode};
 use super::interface_id::InterfaceId;
-use super::request::{ChosenAddress, CniCommand, CniRequest};
+use super::request::{ChosenAddress, CniCommand, CniRequest, PodIdentity};
 use super::result::{AddResult, to_pretty_json};
 use super::version::CniVersion;
 
@@ -189,7 +189,10 @@ fn request(call: &PluginCall<'_>, command: CniCommand) -> Result<CniRequest, Cni
             .map(|ip| ChosenAddress { ip, prefix: None })
             .collect(),
         mac: input.network_options.static_mac,
-        pod: [String::new(), input.container_name, String::new()],
+        pod: PodIdentity {
+            name: Some(input.container_name).filter(|name| !name.is_empty()),
+            ..PodIdentity::default()
+        },
         aliases: input.network_options.aliases.unwrap_or_default(),
         version: CniVersion::V1_1_0,
         config: Config {

@@ -29,6 +29,31 @@ pub struct ChosenAddress {
     pub prefix: Option<u8>,
 }
 
+/// Pod as the runtime describes it. podman gives its container's name, and no UID.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PodIdentity {
+    pub namespace: Option<String>,
+    pub name: Option<String>,
+    pub uid: Option<String>,
+}
+
+impl PodIdentity {
+    /// Reads the pod from `CNI_ARGS`. An empty value counts as a missing one.
+    fn from_args(args: &str) -> Self {
+        let given = |name| {
+            argument(args, name)
+                .filter(|value| !value.is_empty())
+                .map(str::to_owned)
+        };
+
+        Self {
+            namespace: given("K8S_POD_NAMESPACE"),
+            name: given("K8S_POD_NAME"),
+            uid: given("K8S_POD_UID"),
+        }
+    }
+}
+
 /// Parsed request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CniRequest {
@@ -43,9 +68,7 @@ pub struct CniRequest {
     pub addresses: Vec<ChosenAddress>,
     /// Ethernet address chosen by the user.
     pub mac: Option<String>,
-    /// Namespace, name and UID of the pod; each is empty if the runtime does not give it. podman
-    /// gives its container's name, and no UID.
-    pub pod: [String; 3],
+    pub pod: PodIdentity,
     /// Further names of the container on this network.
     pub aliases: Vec<String>,
     pub version: CniVersion,
@@ -119,8 +142,7 @@ impl CniRequest {
             only_address,
             addresses: chosen_addresses(&config, args)?,
             mac: chosen_mac(&config, args),
-            pod: ["K8S_POD_NAMESPACE", "K8S_POD_NAME", "K8S_POD_UID"]
-                .map(|name| argument(args, name).unwrap_or_default().to_owned()),
+            pod: PodIdentity::from_args(args),
             aliases: Vec::new(),
             version,
             config,

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use weave_process::time_limit;
 
-use super::engine::EngineAddress;
+use super::engine::{EngineAddress, EngineUrl};
 use super::http::{ConnectionTask, TransportError, exchange, handshake, read_body};
 
 /// Docker's default socket.
@@ -35,11 +35,11 @@ struct ErrorMessage {
 }
 
 /// Returns `DOCKER_HOST`, or the default socket.
-pub(super) fn default_host() -> String {
+pub(super) fn default_host() -> EngineUrl {
     std::env::var("DOCKER_HOST")
         .ok()
-        .filter(|host| !host.is_empty())
-        .unwrap_or_else(|| DEFAULT_HOST.to_owned())
+        .and_then(|host| EngineUrl::new(&host))
+        .unwrap_or_else(EngineUrl::default_socket)
 }
 
 /// Failed request to the Docker engine.
@@ -72,7 +72,10 @@ pub(crate) async fn in_time<T, E: From<TransportError>>(
 }
 
 /// Sends a GET request and parses the JSON response. `path` starts after the API version.
-pub(crate) async fn get<T: DeserializeOwned>(host: &str, path: &str) -> Result<T, DockerError> {
+pub(crate) async fn get<T: DeserializeOwned>(
+    host: &EngineUrl,
+    path: &str,
+) -> Result<T, DockerError> {
     let exchange = async {
         let (response, _connection) = request(host, Method::GET, path, None, None).await?;
         Ok(parse(response).await?)
@@ -82,7 +85,7 @@ pub(crate) async fn get<T: DeserializeOwned>(host: &str, path: &str) -> Result<T
 
 /// Sends a request with an optional JSON body, and discards the body of the response.
 pub(crate) async fn send(
-    host: &str,
+    host: &EngineUrl,
     method: Method,
     path: &str,
     body: Option<&serde_json::Value>,
@@ -98,7 +101,7 @@ pub(crate) async fn send(
 /// Sends a GET request whose response body does not end. Returns once the response has started; the
 /// body lasts as long as the connection task.
 pub(super) async fn follow(
-    host: &str,
+    host: &EngineUrl,
     path: &str,
 ) -> Result<(Incoming, ConnectionTask), DockerError> {
     let (response, connection) = in_time(request(host, Method::GET, path, None, None)).await?;
@@ -110,10 +113,10 @@ pub(super) async fn follow(
 /// # Errors
 /// If there is no such container, or the engine is unreachable.
 pub async fn inspect_container<T: DeserializeOwned>(
-    host: &str,
-    name: &str,
+    host: &EngineUrl,
+    name_or_id: &str,
 ) -> Result<T, DockerError> {
-    get(host, &format!("/containers/{name}/json")).await
+    get(host, &format!("/containers/{name_or_id}/json")).await
 }
 
 /// Change of a container's state.
@@ -130,8 +133,8 @@ pub enum ContainerAction {
 /// # Errors
 /// If it already has that state, or the engine refuses or is unreachable.
 pub async fn act_on_container(
-    host: &str,
-    name: &str,
+    host: &EngineUrl,
+    name_or_id: &str,
     action: ContainerAction,
 ) -> Result<(), DockerError> {
     let (method, suffix) = match action {
@@ -139,15 +142,21 @@ pub async fn act_on_container(
         ContainerAction::Stop => (Method::POST, "/stop"),
         ContainerAction::Remove => (Method::DELETE, ""),
     };
-    send(host, method, &format!("/containers/{name}{suffix}"), None).await
+    send(
+        host,
+        method,
+        &format!("/containers/{name_or_id}{suffix}"),
+        None,
+    )
+    .await
 }
 
 /// Returns whether a container exists, running or not.
 ///
 /// # Errors
 /// If the engine is unreachable, or answers with an error other than 404.
-pub async fn has_container(host: &str, name: &str) -> Result<bool, DockerError> {
-    match inspect_container::<serde::de::IgnoredAny>(host, name).await {
+pub async fn has_container(host: &EngineUrl, name_or_id: &str) -> Result<bool, DockerError> {
+    match inspect_container::<serde::de::IgnoredAny>(host, name_or_id).await {
         Err(DockerError::NotFound(_)) => Ok(false),
         found => found.map(|_| true),
     }
@@ -159,7 +168,7 @@ pub async fn has_container(host: &str, name: &str) -> Result<bool, DockerError> 
 /// # Errors
 /// If the container or the directory does not exist, or the engine refuses or is unreachable.
 pub async fn copy_into(
-    host: &str,
+    host: &EngineUrl,
     container: &str,
     directory: &str,
     name: &str,
@@ -188,13 +197,13 @@ pub async fn copy_into(
 
 /// Returns a successful response with its body unread. A tar `archive` replaces the JSON `body`.
 async fn request(
-    host: &str,
+    host: &EngineUrl,
     method: Method,
     path: &str,
     body: Option<&serde_json::Value>,
     archive: Option<Vec<u8>>,
 ) -> Result<(Response<Incoming>, ConnectionTask), DockerError> {
-    let engine = EngineAddress::parse(host).ok_or_else(|| {
+    let engine = EngineAddress::parse(host.as_str()).ok_or_else(|| {
         TransportError::Connect("the address must begin with unix:// or tcp://".to_owned())
     })?;
     let stream = engine

@@ -61,7 +61,7 @@ impl DockerContainer {
     /// Fails if the container does not run, or runs on another host.
     pub fn open(&self, text: &str) -> Result<Container, NetError> {
         match self.pid {
-            Some(pid) if self.running => container::from_engine(text, self.id.clone(), pid),
+            Some(pid) if self.running => container::from_engine(text, self.id.to_string(), pid),
             _ => Err(NetError::NotRunning(text.to_owned())),
         }
     }
@@ -118,7 +118,7 @@ impl DockerContainer {
             .and_then(|path| resolv_conf::read(path.as_ref()).ok());
 
         containers::Container {
-            id: self.id.clone(),
+            id: self.id.to_string(),
             nameservers: self.dns.iter().flat_map(|text| text.parse()).collect(),
             forwarders: resolver
                 .as_deref()
@@ -161,10 +161,9 @@ impl DockerContainer {
         containers::NetworkMembership {
             network: endpoint.network.clone(),
             names,
-            addresses: [&endpoint.address, &endpoint.ipv6_address]
+            addresses: [endpoint.address.map(Into::into), endpoint.ipv6_address]
                 .into_iter()
                 .flatten()
-                .filter_map(|text| text.parse().ok())
                 .collect(),
             links: links(endpoint.links.as_deref().unwrap_or_default()),
             is_weave,
@@ -220,7 +219,7 @@ mod tests {
     #[test]
     fn stopped_dead_and_remote_containers_are_refused() {
         let found = DockerContainer {
-            id: "0123456789abcdef".repeat(4),
+            id: weave_containers::ContainerId::new("0123456789abcdef".repeat(4)),
             running: true,
             pid: Some(std::process::id()),
             ..DockerContainer::default()

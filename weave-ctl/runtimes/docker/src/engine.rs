@@ -1,12 +1,75 @@
 //! Address of the Docker engine.
 
+use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
 use tokio::net::{TcpStream, UnixStream};
 use weave_os::stream::Stream;
 
-use super::tls;
+use super::http::TransportError;
+use super::{DEFAULT_HOST, tls};
+
+/// Address of a Docker engine as the user has written it, in `DOCKER_HOST` or `--docker-api`.
+///
+/// An invalid address is reported only when it is used; see [`EngineAddress::parse`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct EngineUrl(String);
+
+impl EngineUrl {
+    /// Wraps the value of an option. Returns `None` if it is empty, which turns Docker off.
+    #[must_use]
+    pub fn new(text: &str) -> Option<Self> {
+        (!text.is_empty()).then(|| Self(text.to_owned()))
+    }
+
+    /// Returns the address of Docker's default socket.
+    #[must_use]
+    pub fn default_socket() -> Self {
+        Self(DEFAULT_HOST.to_owned())
+    }
+
+    /// Returns the address as the user has written it.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns whether this is a Unix socket that does not exist.
+    #[must_use]
+    pub fn is_missing_socket(&self) -> bool {
+        let socket = self.0.strip_prefix("unix://");
+        socket.is_some_and(|socket| !Path::new(socket).exists())
+    }
+}
+
+impl fmt::Display for EngineUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+/// A request needs the engine, but `--docker-api` is empty. Counts as a failure to connect.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid socket address")]
+pub struct NoEngine;
+
+impl From<NoEngine> for TransportError {
+    fn from(error: NoEngine) -> Self {
+        Self::Connect(error.to_string())
+    }
+}
+
+impl From<NoEngine> for weave_linux::NetError {
+    fn from(error: NoEngine) -> Self {
+        Self::NoDocker {
+            host: String::new(),
+            reason: error.to_string(),
+        }
+    }
+}
 
 /// Address of the Docker engine.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,6 +14,7 @@ use weave_containers::{ContainerChange, ContainerId};
 
 use super::client::follow;
 use super::lookup;
+use crate::EngineUrl;
 
 /// Events to follow.
 const ACTIONS: [&str; 11] = [
@@ -42,7 +43,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 pub enum EngineEvent {
     /// A connection has begun, and the containers with these IDs run.
     Connected {
-        running: Vec<String>,
+        running: Vec<ContainerId>,
         is_first: bool,
     },
     Container {
@@ -77,7 +78,7 @@ struct EventActor {
 /// events then queue in the socket. `retry_now` ends the pause before the next connection attempt,
 /// which grows from `first_pause`.
 pub async fn watch<F: Future<Output = ()>>(
-    host: &str,
+    host: &EngineUrl,
     retry_now: &Notify,
     first_pause: Duration,
     mut handle: impl FnMut(EngineEvent) -> F,
@@ -98,7 +99,7 @@ pub async fn watch<F: Future<Output = ()>>(
         if !logged {
             tracing::info!(
                 error = %reason,
-                docker = host,
+                docker = host.as_str(),
                 "Docker is not available, trying again from time to time"
             );
             logged = true;
@@ -122,7 +123,7 @@ struct EventStreamEnd {
 
 /// Follows one connection until it ends.
 async fn follow_once<F: Future<Output = ()>>(
-    host: &str,
+    host: &EngineUrl,
     first: bool,
     handle: &mut impl FnMut(EngineEvent) -> F,
 ) -> EventStreamEnd {
@@ -154,7 +155,7 @@ async fn follow_once<F: Future<Output = ()>>(
 
     tracing::info!(
         count = ids.len(),
-        docker = host,
+        docker = host.as_str(),
         "watching the running containers of Docker"
     );
     handle(EngineEvent::Connected {
@@ -301,7 +302,7 @@ mod tests {
     async fn reconnects_and_lists_again() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("docker.sock");
-        let host = format!("unix://{}", socket.display());
+        let host = EngineUrl::new(&format!("unix://{}", socket.display())).unwrap();
         let (sender, mut receiver) = mpsc::channel(16);
         let watching = tokio::spawn(async move {
             watch(&host, &Notify::new(), Duration::from_millis(1), |event| {
@@ -322,7 +323,7 @@ mod tests {
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let serving = tokio::spawn(async move { axum::serve(listener, router).await });
         for first in [true, false] {
-            let ids = vec!["a".to_owned()];
+            let ids = vec![ContainerId::new("a")];
             assert_eq!(
                 receiver.recv().await,
                 Some(EngineEvent::Connected {

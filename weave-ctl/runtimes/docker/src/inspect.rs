@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use nix::sys::signal::Signal;
-use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use weave_containers::ImageConfig;
+use weave_containers::{ContainerId, DockerNetworkId, EndpointId, ImageConfig};
 use weave_policy::published::PublishedPort;
 
 use crate::proxy::rules::{self, NotAttached, WeaveCidr};
@@ -28,7 +29,7 @@ pub(crate) const WAIT_PROGRAM: &str = "/w/w";
 #[serde(from = "InspectResponse")]
 pub struct DockerContainer {
     /// Full ID, 64 hexadecimal digits.
-    pub id: String,
+    pub id: ContainerId,
     /// Name without its leading slash; empty if the engine gives none.
     pub name: String,
     /// Labels of the container and its image; see [`Self::inherited_labels`].
@@ -88,10 +89,12 @@ pub struct DockerContainer {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct NetworkEndpoint {
-    #[serde(rename = "EndpointID")]
-    pub(crate) id: String,
-    #[serde(rename = "NetworkID")]
-    pub(crate) network_id: String,
+    /// `None` until Docker has created the endpoint.
+    #[serde(rename = "EndpointID", with = "crate::empty_as_none")]
+    pub(crate) id: Option<EndpointId>,
+    /// `None` before the container's first start.
+    #[serde(rename = "NetworkID", with = "crate::empty_as_none")]
+    pub(crate) network_id: Option<DockerNetworkId>,
     pub(crate) aliases: Option<Vec<String>>,
     /// All names for Docker's own DNS server (since API 1.44).
     #[serde(rename = "DNSNames")]
@@ -107,25 +110,29 @@ pub(crate) struct NetworkEndpoint {
     /// Name of the network.
     #[serde(skip)]
     pub(crate) network: String,
-    #[serde(rename = "IPAddress")]
-    pub(crate) address: Option<String>,
-    #[serde(rename = "GlobalIPv6Address")]
-    pub(crate) ipv6_address: Option<String>,
+    #[serde(rename = "IPAddress", deserialize_with = "address_if_valid")]
+    pub(crate) address: Option<Ipv4Addr>,
+    #[serde(rename = "GlobalIPv6Address", deserialize_with = "address_if_valid")]
+    pub(crate) ipv6_address: Option<IpAddr>,
     #[serde(rename = "IPAMConfig")]
     pub(crate) given: Option<GivenAddresses>,
+}
+
+/// Reads an address. Docker writes an empty string or null for none.
+fn address_if_valid<'de, T: FromStr, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?;
+    Ok(text.and_then(|text| text.parse().ok()))
 }
 
 impl NetworkEndpoint {
     /// Returns whether this is an endpoint of the network with this ID and name. Before a
     /// container's first start, Docker has only what the user has called the network.
-    pub(crate) fn is_on(&self, id: &str, name: &str) -> bool {
-        self.network_id == id
+    pub(crate) fn is_on(&self, id: &DockerNetworkId, name: &str) -> bool {
+        self.network_id.as_ref() == Some(id)
             || self.network == name
-            || (!self.network.is_empty() && id.starts_with(&self.network))
-    }
-
-    pub(crate) fn ipv4_address(&self) -> Option<Ipv4Addr> {
-        self.address.as_deref()?.parse().ok()
+            || (!self.network.is_empty() && id.as_str().starts_with(&self.network))
     }
 
     pub(crate) fn mac(&self) -> Option<weave_netlink::Mac> {
@@ -165,7 +172,7 @@ impl DockerContainer {
     /// prefix of an ID, so a name like `db` may match another container's ID by chance.
     #[must_use]
     pub fn has_name_or_id(&self, text: &str) -> bool {
-        self.name == text || (text.len() >= 12 && self.id.starts_with(text))
+        self.name == text || (text.len() >= 12 && self.id.as_str().starts_with(text))
     }
 
     /// Host name with its domain, or `None` without a domain (cli.md 4.8).
@@ -205,7 +212,7 @@ impl DockerContainer {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct InspectResponse {
-    id: String,
+    id: ContainerId,
     #[serde(default)]
     name: String,
     #[serde(default)]

@@ -5,6 +5,7 @@
 mod availability;
 mod client;
 pub mod container;
+mod empty_as_none;
 pub mod engine;
 mod events;
 pub mod http;
@@ -27,6 +28,7 @@ pub use client::{
     ContainerAction, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container,
     inspect_container,
 };
+pub use engine::{EngineUrl, NoEngine};
 pub use inspect::DockerContainer;
 pub use lookup::{
     delete_from_default_host, get_from_default_host, has_ended, post_to_default_host,

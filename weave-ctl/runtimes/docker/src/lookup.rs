@@ -15,6 +15,7 @@ use weave_netlink::NetError;
 use super::client::{self, DockerError, default_host};
 use super::image::{BoundedImageConfig, ImageResponse};
 use super::inspect::DockerContainer;
+use crate::{EngineUrl, NoEngine};
 
 /// State of a container, as the Docker engine reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +33,7 @@ pub enum ContainerState {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ContainerSummary {
-    id: String,
+    id: ContainerId,
     names: Option<Vec<String>>,
     #[serde(default, deserialize_with = "crate::labels::bounded")]
     labels: Option<BTreeMap<String, String>>,
@@ -90,7 +91,11 @@ pub async fn delete_from_default_host(path: &str) -> Result<(), DockerError> {
 ///
 /// # Errors
 /// The engine's message, or the reason why there is no answer.
-pub async fn ids_matching(host: &str, key: &str, value: &str) -> Result<Vec<String>, DockerError> {
+pub async fn ids_matching(
+    host: &EngineUrl,
+    key: &str,
+    value: &str,
+) -> Result<Vec<String>, DockerError> {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct ListedContainerId {
@@ -106,14 +111,14 @@ pub async fn ids_matching(host: &str, key: &str, value: &str) -> Result<Vec<Stri
 
 /// True if the engine at `host` says that the container does not exist or does not run; false if
 /// the engine does not answer.
-pub async fn has_ended(host: &str, id: &str) -> bool {
-    let state = container_state(host, id).await;
+pub async fn has_ended(host: &EngineUrl, name_or_id: &str) -> bool {
+    let state = container_state(host, name_or_id).await;
     matches!(state, ContainerState::Stopped | ContainerState::Missing)
 }
 
 /// Returns the state of a container at the engine `host`.
-pub async fn container_state(host: &str, id: &str) -> ContainerState {
-    match inspect_alone(host, id).await {
+pub async fn container_state(host: &EngineUrl, name_or_id: &str) -> ContainerState {
+    match inspect_alone(host, name_or_id).await {
         Ok(found) if found.running => ContainerState::Running(found.pid.unwrap_or_default()),
         Ok(_) => ContainerState::Stopped,
         Err(DockerError::NotFound(_)) => ContainerState::Missing,
@@ -123,13 +128,13 @@ pub async fn container_state(host: &str, id: &str) -> ContainerState {
 
 /// Kills a container through the engine, after which Docker's restart policy does not start the
 /// container again.
-pub(crate) async fn kill(host: &str, id: &str) -> Result<(), NetError> {
+pub(crate) async fn kill(host: &EngineUrl, id: &ContainerId) -> Result<(), NetError> {
     let killed = client::send(host, Method::POST, &format!("/containers/{id}/kill"), None).await;
-    killed.map_err(|failure| inspect_error(host, id, failure))
+    killed.map_err(|failure| inspect_error(host, id.as_str(), failure))
 }
 
 /// Sets the restart policy of a container to `no`.
-pub(crate) async fn disable_restarts(host: &str, id: &str) -> Result<(), NetError> {
+pub(crate) async fn disable_restarts(host: &EngineUrl, id: &ContainerId) -> Result<(), NetError> {
     const ATTEMPTS: usize = 40;
     const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -140,28 +145,31 @@ pub(crate) async fn disable_restarts(host: &str, id: &str) -> Result<(), NetErro
     for _ in 1..ATTEMPTS {
         match client::send(host, Method::POST, &path, Some(&update)).await {
             Err(DockerError::Refused(_)) => tokio::time::sleep(INTERVAL).await,
-            result => return result.map_err(|failure| inspect_error(host, id, failure)),
+            result => return result.map_err(|failure| inspect_error(host, id.as_str(), failure)),
         }
     }
 
     let updated = client::send(host, Method::POST, &path, Some(&update)).await;
-    updated.map_err(|failure| inspect_error(host, id, failure))
+    updated.map_err(|failure| inspect_error(host, id.as_str(), failure))
 }
 
 /// Inspects a container and its image. An image that the engine does not describe, for example a
 /// deleted one, stays unknown.
-pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
-    with_image(host, inspect_alone(host, name_or_id).await?).await
+pub(crate) async fn inspect(
+    host: &EngineUrl,
+    name_or_id: &str,
+) -> Result<DockerContainer, DockerError> {
+    with_image(Some(host), inspect_alone(host, name_or_id).await?).await
 }
 
 /// Adds the settings of its image to a container, if they matter.
 pub(crate) async fn with_image(
-    host: &str,
+    host: Option<&EngineUrl>,
     mut container: DockerContainer,
 ) -> Result<DockerContainer, DockerError> {
     if container.may_inherit() {
         match client::get::<ImageResponse<BoundedImageConfig>>(
-            host,
+            host.ok_or(NoEngine)?,
             &format!("/images/{}/json", container.image_id),
         )
         .await
@@ -185,7 +193,7 @@ pub(crate) async fn with_image(
 /// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow
 /// in names are refused.
 pub(crate) async fn inspect_alone(
-    host: &str,
+    host: &EngineUrl,
     name_or_id: &str,
 ) -> Result<DockerContainer, DockerError> {
     let is_plain = name_or_id
@@ -199,7 +207,7 @@ pub(crate) async fn inspect_alone(
 }
 
 /// Inspects a container at the engine `host`.
-async fn resolve_at(host: &str, name_or_id: &str) -> Result<DockerContainer, NetError> {
+async fn resolve_at(host: &EngineUrl, name_or_id: &str) -> Result<DockerContainer, NetError> {
     let found = inspect(host, name_or_id).await;
     found.map_err(|failure| inspect_error(host, name_or_id, failure))
 }
@@ -208,7 +216,10 @@ async fn resolve_at(host: &str, name_or_id: &str) -> Result<DockerContainer, Net
 ///
 /// # Errors
 /// [`NetError::Inspect`] if the engine refuses; [`NetError::NoDocker`] if it is unreachable.
-pub async fn find_at(host: &str, name_or_id: &str) -> Result<Option<DockerContainer>, NetError> {
+pub async fn find_at(
+    host: &EngineUrl,
+    name_or_id: &str,
+) -> Result<Option<DockerContainer>, NetError> {
     match inspect(host, name_or_id).await {
         Ok(found) => Ok(Some(found)),
         Err(DockerError::NotFound(_)) => Ok(None),
@@ -216,14 +227,14 @@ pub async fn find_at(host: &str, name_or_id: &str) -> Result<Option<DockerContai
     }
 }
 
-fn inspect_error(host: &str, name_or_id: &str, failure: DockerError) -> NetError {
+fn inspect_error(host: &EngineUrl, name_or_id: &str, failure: DockerError) -> NetError {
     match failure {
         DockerError::NotFound(reason) | DockerError::Refused(reason) => NetError::Inspect {
             name: name_or_id.to_owned(),
             reason,
         },
         DockerError::Unreachable(error) => NetError::NoDocker {
-            host: host.to_owned(),
+            host: host.to_string(),
             reason: error.to_string(),
         },
     }
@@ -237,9 +248,9 @@ pub(crate) enum ContainerSelection {
 
 /// Returns the full IDs of the selected containers at the engine `host`.
 pub(crate) async fn list(
-    host: &str,
+    host: &EngineUrl,
     selection: ContainerSelection,
-) -> Result<Vec<String>, DockerError> {
+) -> Result<Vec<ContainerId>, DockerError> {
     let all = matches!(selection, ContainerSelection::All);
     let found: Vec<ContainerSummary> =
         client::get(host, &format!("/containers/json?all={all}")).await?;
@@ -247,15 +258,15 @@ pub(crate) async fn list(
 }
 
 /// Returns all containers of the engine at `host`.
-pub(crate) async fn list_by_state(host: &str) -> Result<ContainerList, DockerError> {
+pub(crate) async fn list_by_state(host: &EngineUrl) -> Result<ContainerList, DockerError> {
     let all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
     let mut list = ContainerList::default();
 
     for container in all {
         if container.is_running() {
-            list.running.insert(ContainerId::new(container.id));
+            list.running.insert(container.id);
         } else {
-            list.stopped.insert(ContainerId::new(container.id));
+            list.stopped.insert(container.id);
         }
     }
 
@@ -264,14 +275,14 @@ pub(crate) async fn list_by_state(host: &str) -> Result<ContainerList, DockerErr
 
 /// Returns ID, name and labels of the containers that do not run. The engine lists even those that
 /// it has locked.
-pub(crate) async fn list_stopped(host: &str) -> Result<Vec<DockerContainer>, DockerError> {
+pub(crate) async fn list_stopped(host: &EngineUrl) -> Result<Vec<DockerContainer>, DockerError> {
     list_stopped_on(host, |_| true).await
 }
 
 /// Like [`list_stopped`], for the containers whose `NetworkSettings.Networks` are accepted by
 /// `is_wanted`.
 pub(crate) async fn list_stopped_on(
-    host: &str,
+    host: &EngineUrl,
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Result<Vec<DockerContainer>, DockerError> {
     let mut all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
@@ -347,9 +358,9 @@ mod tests {
     #[tokio::test]
     async fn containers_are_inspected_at_an_older_engine() {
         let directory = tempfile::tempdir().unwrap();
-        let host = engine(directory.path());
+        let host = EngineUrl::new(&engine(directory.path())).unwrap();
         let web = resolve_at(&host, "web").await.unwrap();
-        assert_eq!(web.id.len(), 64);
+        assert_eq!(web.id.as_str().len(), 64);
         assert_eq!((web.running, web.pid), (true, Some(4711)));
         assert!(web.uses_wait_program() && !web.waits_for_weave());
         assert!(
@@ -411,6 +422,7 @@ mod tests {
     async fn error_without_docker_names_the_alternatives() {
         let directory = tempfile::tempdir().unwrap();
         let host = format!("unix://{}/none.sock", directory.path().display());
+        let host = EngineUrl::new(&host).unwrap();
         assert!(!has_ended(&host, "web").await, "Docker does not answer");
         let error = resolve_at(&host, "web").await.unwrap_err().to_string();
         assert!(

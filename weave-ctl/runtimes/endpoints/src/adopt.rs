@@ -20,6 +20,7 @@ use weave_netlink::routes::{self, Route};
 use weave_netlink::{NetError, Netns};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::owner::OwnerId;
 use weave_types::sources::Sources;
 
 use crate::record::{identity, is_runtime_id};
@@ -161,7 +162,7 @@ impl Endpoints {
 
     /// Handles the list of all of Docker's containers, running or not: forgets those that were
     /// removed, and ends the wait of other runtimes' containers for Docker's labels.
-    pub async fn docker_has(&self, ids: &[String]) {
+    pub async fn docker_has(&self, ids: &[OwnerId]) {
         self.0
             .forget_choices(|id: &str| ids.iter().all(|known| known != id))
             .await;
@@ -234,7 +235,7 @@ impl EndpointsState {
         &self,
         port: &Link,
         found: Option<&container::Container>,
-        owners: &[(String, Vec<Cidr>)],
+        owners: &[(OwnerId, Vec<Cidr>)],
     ) -> Result<Option<Record>, NetError> {
         let mut record = match found {
             Some(found) => Record::of_namespace(found).await?,
@@ -290,7 +291,7 @@ impl EndpointsState {
         // The saved record has the options of `weave attach`.
         let saved = self
             .select(|saved: &Record| {
-                saved.key() == record.owner && saved.runtime == Runtime::Docker
+                record.owner == saved.key() && saved.runtime == Runtime::Docker
             })
             .pop();
         if let Some(saved) = saved {

@@ -803,7 +803,7 @@ impl AttachTransaction {
         } else {
             IfRemoved::Restore
         };
-        let owner = (record.owner.as_str(), Some(&scope));
+        let owner = (&record.owner, Some(&scope));
         let additions = new
             .iter()
             .map(|(ip, name)| control.node.add_name(owner, *ip, name, if_removed).boxed());

@@ -152,7 +152,7 @@ impl Endpoints {
         let listed = tokio::sync::OnceCell::new();
         for (owner, _) in self.control().owners().await? {
             let is_gone = match owner.as_str() {
-                _ if recorded.contains(&owner) => false,
+                _ if recorded.contains(owner.as_str()) => false,
                 name if name.starts_with("netns:") => {
                     matches!(container::resolve(name), Some(Err(_)))
                 }
@@ -165,7 +165,7 @@ impl Endpoints {
             };
 
             if is_gone
-                && missing.has_lasted(owner.clone(), GRACE)
+                && missing.has_lasted(owner.to_string(), GRACE)
                 && let Some(slot) = self.try_lock(&owner).filter(|slot| slot.record().is_none())
             {
                 tokio::spawn(slot.collect(None));

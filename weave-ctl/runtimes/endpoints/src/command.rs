@@ -178,7 +178,7 @@ impl Endpoints {
         let records = self.records(|record: &Record| {
             record.container.shares_namespace(&running.container)
                 || ports.iter().any(|port| record.has(port))
-                || record.key() == running.owner
+                || running.owner == record.key()
         });
 
         Ok(records.await)
@@ -198,7 +198,7 @@ impl Endpoints {
 
         let mut present = self.find_running(&record).await?;
         present.retain(|other| {
-            other.container.shares_namespace(&record.container) || other.key() != record.owner
+            other.container.shares_namespace(&record.container) || record.owner != other.key()
         });
 
         let name = record.container.name.clone();
@@ -470,7 +470,7 @@ impl Endpoints {
             (None, Target::Named(name)) => {
                 let mut owners = control.owners().await?.into_iter().map(|(owner, _)| owner);
                 if name.starts_with("netns:") {
-                    name.clone()
+                    name.as_str().into()
                 } else {
                     owners
                         .find(|owner| {

@@ -23,6 +23,7 @@ use weave_reconciler::HostHandle;
 use weave_store::Store;
 use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
 use weave_types::network::{NetworkName, NetworkReference, NetworkSpec};
+use weave_types::owner::OwnerId;
 
 use crate::{Endpoints, EndpointsState, Error, Record};
 
@@ -67,7 +68,7 @@ impl ControlPlane {
     /// or the daemon is stopping.
     pub async fn claim(
         &self,
-        owner: &str,
+        owner: &OwnerId,
         cidr: Cidr,
         lifetime: AddressLifetime,
     ) -> Result<(), RequestError> {
@@ -85,7 +86,7 @@ impl ControlPlane {
     /// request, or the daemon is stopping.
     pub async fn allocate(
         &self,
-        owner: &str,
+        owner: &OwnerId,
         subnet: Cidr,
         preference: AddressPreference,
         lifetime: AddressLifetime,
@@ -99,7 +100,7 @@ impl ControlPlane {
         };
         let cidr = node.allocate(owner, allocation).await?;
 
-        let owner = owner.to_owned();
+        let owner = owner.clone();
         let saved = Box::pin(async move { node.confirm(&owner, cidr).await });
         Ok(AllocatedAddress { cidr, saved })
     }
@@ -144,7 +145,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// If the daemon is stopping, or changes to the addresses cannot be saved.
-    pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
+    pub async fn owners(&self) -> Result<Vec<(OwnerId, Vec<Cidr>)>, RequestError> {
         if self.host.config().range.is_some() {
             self.node.owners().await
         } else {
@@ -223,7 +224,7 @@ impl ControlPlane {
         name: Option<&str>,
     ) -> Result<(), RequestError> {
         let filter = NameFilter {
-            container: Some(owner.to_owned()),
+            container: Some(owner.into()),
             addr,
             name: name.map(str::to_owned),
         };
@@ -280,7 +281,7 @@ impl EndpointsState {
     /// implies.
     pub(crate) async fn claim(
         &self,
-        owner: &str,
+        owner: &OwnerId,
         address: IpNetwork,
         lifetime: AddressLifetime,
     ) -> Result<(), Error> {

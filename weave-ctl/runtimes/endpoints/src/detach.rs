@@ -130,7 +130,7 @@ impl EndpointSlot {
         gone: Option<Vec<IpNetwork>>,
     ) -> Result<(), Error> {
         let control = &self.state.control;
-        let owner = record.map_or(&self.key, |record| &record.owner);
+        let owner = record.map_or(self.key.as_str(), |record| &record.owner);
 
         // Docker releases the addresses of its plugin itself, and the container may have further
         // interfaces.

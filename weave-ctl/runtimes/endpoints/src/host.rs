@@ -141,7 +141,12 @@ impl Endpoints {
             for address in &*taken {
                 control
                     .node
-                    .add_name((OWNER, None), address.ip(), name, IfRemoved::Restore)
+                    .add_name(
+                        (&OWNER.into(), None),
+                        address.ip(),
+                        name,
+                        IfRemoved::Restore,
+                    )
                     .await?;
             }
         }
@@ -162,7 +167,7 @@ impl Endpoints {
         let subnet = match wanted {
             Wanted::Exact(address) => {
                 self.0
-                    .claim(OWNER, *address, AddressLifetime::UntilReleased)
+                    .claim(&OWNER.into(), *address, AddressLifetime::UntilReleased)
                     .await?;
                 return Ok(*address);
             }
@@ -179,7 +184,7 @@ impl Endpoints {
         Ok(self
             .control()
             .node
-            .allocate(OWNER, allocation)
+            .allocate(&OWNER.into(), allocation)
             .await?
             .into())
     }

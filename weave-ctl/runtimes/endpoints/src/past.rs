@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use weave_policy::workload::Workload;
 use weave_types::address::{Address, Cidr, ipv4};
+use weave_types::owner::OwnerId;
 
 use crate::record::is_runtime_id;
 use crate::{Endpoints, EndpointsState, Error, Record, Runtime, UserChoices, locked};
@@ -33,7 +34,7 @@ pub(crate) struct PastInterface {
     id: String,
     name: (String, String),
     /// Owner of the addresses, who may still hold them.
-    owner: String,
+    owner: OwnerId,
     port: String,
     is_of_docker: bool,
     /// Addresses that weave had chosen.

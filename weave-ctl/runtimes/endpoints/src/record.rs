@@ -24,6 +24,7 @@ use weave_policy::workload::{Labels, Workload};
 use weave_types::address::IpNetwork;
 use weave_types::hostname::Hostname;
 use weave_types::network::NetworkName;
+use weave_types::owner::OwnerId;
 use weave_types::sources::Sources;
 
 use crate::control::AddressLifetime;
@@ -41,7 +42,8 @@ const SHORT_ID: usize = 12;
 #[schema(as = EndpointRecord)]
 pub struct Record {
     /// Owner of the addresses and of the names in WeaveDNS.
-    pub owner: String,
+    #[schema(value_type = String)]
+    pub owner: OwnerId,
     /// Runtime or command that has requested the interface.
     pub runtime: Runtime,
     /// Name of the host end; empty for a Docker container that has stopped.
@@ -265,7 +267,7 @@ impl Record {
     /// If the namespace cannot be entered.
     pub async fn of_namespace(found: &container::Container) -> Result<Self, NetError> {
         Ok(Self {
-            owner: found.id.clone(),
+            owner: found.id.as_str().into(),
             runtime: Runtime::Namespace,
             port: found.port(),
             container: EndpointContainer {
@@ -282,7 +284,7 @@ impl Record {
     pub(crate) fn from_saved(key: &str, value: serde_json::Value) -> serde_json::Result<Self> {
         let mut record: Self = serde_json::from_value(value)?;
         if record.owner.is_empty() && record.port.is_empty() {
-            record.owner = key.to_owned();
+            record.owner = key.into();
             record.container.id = key.to_owned();
         }
         Ok(record)

@@ -21,7 +21,10 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
         entry.is_some_and(|entry| matches!(entry.origin, OptionOrigin::File { .. }))
     };
 
-    if is_in_file("docker-api") && EngineAddress::parse(&options.docker_api).is_none() {
+    if is_in_file("docker-api")
+        && let Some(api) = &options.docker_api
+        && EngineAddress::parse(api.as_str()).is_none()
+    {
         return Err(invalid(
             &["docker-api"],
             "docker-api must be a unix:// or tcp:// address",

@@ -16,7 +16,9 @@ use weave_compat::container::WeaveNetContainer;
 use weave_compat::data;
 use weave_config::{Layer, OptionOrigin};
 use weave_daemon::options::LaunchOptions;
-use weave_docker::{ContainerAction, act_on_container, inspect_container};
+use weave_docker::{
+    ContainerAction, DockerError, EngineUrl, NoEngine, act_on_container, inspect_container,
+};
 use weave_firewall::weave_net_rules;
 use weave_netlink::Netlink;
 use weave_operations::bridges;
@@ -49,7 +51,7 @@ pub struct Migration {
 /// The daemon that is replaced.
 struct WeaveNet {
     /// Address of Docker's API.
-    docker: String,
+    docker: EngineUrl,
     container: String,
     is_running: bool,
     db_prefix: String,
@@ -71,10 +73,13 @@ impl Migration {
             );
         }
 
+        let not_found =
+            |why: DockerError| failure!("cannot find Weave Net's container: {why}. {MANUAL}.");
         let docker = checked(&ConfigLayers::current(env)?, env)?.docker_api;
+        let docker = docker.ok_or_else(|| not_found(NoEngine.into()))?;
         let container: WeaveNetContainer = block_on(async {
             let inspected = inspect_container(&docker, name).await;
-            inspected.map_err(|why| failure!("cannot find Weave Net's container: {why}. {MANUAL}."))
+            inspected.map_err(not_found)
         })?;
         let settings = container
             .settings()
@@ -116,8 +121,8 @@ impl Migration {
         let layers = plan::configure(&mut args, env, None)?.layers;
         let options = for_launch(&args, &layers, env)?;
         // Only now is it known whether DOCKER_HOST is Weave Net's proxy, which is about to end.
-        if !options.docker_api.is_empty() {
-            old.docker.clone_from(&options.docker_api);
+        if let Some(docker) = &options.docker_api {
+            old.docker.clone_from(docker);
         }
         check_host(&options, &old)?;
 
@@ -203,7 +208,9 @@ impl Migration {
             return Ok(false);
         }
 
-        let docker = stop::plugin_record(env).docker;
+        let Some(docker) = stop::plugin_record(env).docker else {
+            return Ok(false);
+        };
         let found =
             block_on(async { Ok(inspect_container::<WeaveNetContainer>(&docker, name).await) })?;
         if !found.is_ok_and(|old| !old.is_running() && old.settings().is_ok()) {
@@ -218,7 +225,7 @@ impl Migration {
 
 /// Replaces Weave Net's CNI plugin, and removes its container, which Docker would start at the next
 /// boot.
-fn clean_up(docker: &str, container: &str) -> Outcome {
+fn clean_up(docker: &EngineUrl, container: &str) -> Outcome {
     if let Err(why) = cni::upgrade(Path::new(CONF_DIR), Path::new(BIN_DIR)) {
         note(&format!("WARNING: {why}. Run 'weave-ctl cni install'."));
     }
@@ -355,7 +362,7 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
 
 /// Finds obstacles on this host while Weave Net still runs.
 fn check_host(options: &LaunchOptions, old: &WeaveNet) -> Outcome {
-    proxy::check_tls(&options.proxy, &options.docker_api)?;
+    proxy::check_tls(&options.proxy, options.docker_api.as_ref())?;
     block_on(check_bridge(&options.config.weave_bridge))?;
 
     let data_dir = &options.paths.data_dir;

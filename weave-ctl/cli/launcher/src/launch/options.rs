@@ -10,6 +10,7 @@ use weave_client::output::shared_wording;
 use weave_config::{Config, Layer, NO_PREFIX, OptionOrigin, ResolvedConfig};
 use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
 use weave_daemon::saved_password::SavedPassword;
+use weave_docker::EngineUrl;
 use weave_ipam::mode::InitMode;
 use weave_kube::settings::KubeSettings;
 use weave_node_handle::peer_names::ParsedPeers;
@@ -178,9 +179,10 @@ fn derive(
         .clone()
         .or_else(|| docker_address(&config, env))
         .unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
+    let docker_api = EngineUrl::new(&docker_api);
     let proxy = proxy::checked(
         &config,
-        &docker_api,
+        docker_api.as_ref(),
         &env.docker,
         &env.paths.run_dir,
         docker_daemons,
@@ -217,7 +219,7 @@ fn derive(
         },
         ipam: ipam(&config, effective)?,
         dns: dns::checked(&config)?,
-        plugin: plugin::checked(&config, &docker_api, env),
+        plugin: plugin::checked(&config, docker_api.as_ref(), env),
         kubernetes: None,
         docker_api,
         proxy,

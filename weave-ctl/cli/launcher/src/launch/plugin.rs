@@ -6,6 +6,7 @@ use std::time::Duration;
 use weave_client::output::progress;
 use weave_config::Config;
 use weave_daemon::options::{LaunchOptions, PluginOptions};
+use weave_docker::EngineUrl;
 use weave_docker::options::{MESH_SOCKET, SOCKET};
 use weave_docker::plugin::network;
 
@@ -17,9 +18,13 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks the options; `None` if the plugins are disabled.
-pub(super) fn checked(config: &Config, docker_api: &str, env: &Env) -> Option<PluginOptions> {
+pub(super) fn checked(
+    config: &Config,
+    docker_api: Option<&EngineUrl>,
+    env: &Env,
+) -> Option<PluginOptions> {
     let v2 = config.plugin_v2;
-    if !v2 && !config.plugin.unwrap_or(!docker_api.is_empty()) {
+    if !v2 && !config.plugin.unwrap_or(docker_api.is_some()) {
         return None;
     }
 
@@ -55,11 +60,11 @@ pub(super) async fn wait_for_docker_network(options: &LaunchOptions) {
         .plugin
         .as_ref()
         .is_some_and(|plugin| plugin.mesh_socket.is_some());
-    if !has_network_driver || options.docker_api.is_empty() {
+    let Some(docker_api) = options.docker_api.as_ref().filter(|_| has_network_driver) else {
         return;
-    }
+    };
 
-    let created = tokio::time::timeout(NETWORK_TIMEOUT, poll_network(&options.docker_api));
+    let created = tokio::time::timeout(NETWORK_TIMEOUT, poll_network(docker_api));
     if created.await.is_err() {
         note(
             "WARNING: Docker has not created the network \"weave\" yet. If that lasts, 'weave doctor' says why.",
@@ -69,7 +74,7 @@ pub(super) async fn wait_for_docker_network(options: &LaunchOptions) {
 
 /// Returns once Docker has the network, or turns out not to run. The daemon then creates it when
 /// Docker starts.
-async fn poll_network(docker_api: &str) {
+async fn poll_network(docker_api: &EngineUrl) {
     let mut is_announced = false;
 
     while let Ok(false) = network::exists(docker_api).await {

@@ -6,7 +6,7 @@ use regex::Regex;
 use weave_client::env::DockerEnv;
 use weave_config::{Config, ProxyTls, boolean};
 use weave_daemon::options::{ActivationMode, ProxyOptions};
-use weave_docker::engine::EngineAddress;
+use weave_docker::engine::{EngineAddress, EngineUrl};
 use weave_docker::proxy::ListenAddress;
 use weave_docker::tls::{self, TlsOptions};
 use weave_types::paths::absolute;
@@ -20,18 +20,18 @@ const DEFAULT_TCP_ADDRESS: &str = "tcp://0.0.0.0:12375";
 /// Default configuration file of a Docker daemon.
 const CONFIGURATION: &str = "/etc/docker/daemon.json";
 
-/// Checks the flags. `docker_api` is empty without Docker; `daemons` returns the command lines of
+/// Checks the flags. `docker_api` is `None` without Docker; `daemons` returns the command lines of
 /// the local Docker daemons.
 pub(super) fn checked(
     args: &Config,
-    docker_api: &str,
+    docker_api: Option<&EngineUrl>,
     env: &DockerEnv,
     run_dir: &Path,
     daemons: impl FnOnce() -> Vec<Vec<String>>,
 ) -> Result<ProxyOptions, InvalidLaunchConfig> {
     let run = match (args.proxy, docker_api) {
-        (Some(false), _) | (None, "") => ActivationMode::Off,
-        (Some(true), "") => {
+        (Some(false), _) | (None, None) => ActivationMode::Off,
+        (Some(true), None) => {
             return Err(invalid(
                 &["proxy", "docker-api"],
                 "Could not start proxy: there is no Docker, as --docker-api is empty",
@@ -105,7 +105,10 @@ fn parse_listen_address(text: String) -> Result<(String, ListenAddress), Invalid
 }
 
 /// Checks the certificates for the proxy's clients and for Docker before anything is changed.
-pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), Failure> {
+pub(crate) fn check_tls(
+    options: &ProxyOptions,
+    docker_api: Option<&EngineUrl>,
+) -> Result<(), Failure> {
     if options.run != ActivationMode::Off
         && let Some(tls) = &options.tls
     {
@@ -117,10 +120,10 @@ pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
         })?;
     }
 
-    if docker_api.is_empty() {
+    let Some(docker_api) = docker_api else {
         return Ok(());
-    }
-    let Some(EngineAddress::Tcp(address)) = EngineAddress::parse(docker_api) else {
+    };
+    let Some(EngineAddress::Tcp(address)) = EngineAddress::parse(docker_api.as_str()) else {
         return Ok(());
     };
     tls::check_client(&address).map_err(|error| {
@@ -342,7 +345,7 @@ mod tests {
             Line::try_parse_from(words(&format!("weave {line}"))).unwrap_or_else(|e| panic!("{e}"));
         checked(
             &line.args,
-            api,
+            EngineUrl::new(api).as_ref(),
             &env(client),
             Path::new("/run/weave"),
             || daemon.map(words).into_iter().collect(),

@@ -123,7 +123,7 @@ pub(super) fn run(
     // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
     weave_daemon::raise_file_limit().map_err(fatal)?;
     if !options.managed
-        && let Err(failure) = proxy::check_tls(&options.proxy, &options.docker_api)
+        && let Err(failure) = proxy::check_tls(&options.proxy, options.docker_api.as_ref())
     {
         if !options.resume || replaces {
             return Err(failure);

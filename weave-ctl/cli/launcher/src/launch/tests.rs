@@ -6,6 +6,7 @@ use std::path::Path;
 use clap::Parser as _;
 use weave_config::Mtu;
 use weave_daemon::options::LaunchOptions;
+use weave_docker::EngineUrl;
 use weave_ipam::mode::InitMode;
 use weave_mesh::crypto::Password;
 use weave_overlay::fastdp::xdp::XdpPolicy;
@@ -76,8 +77,8 @@ fn defaults() {
         (true, false, None, Mtu::Auto, XdpPolicy::Auto)
     );
     assert_eq!(
-        (o.config.weave_bridge.as_str(), o.docker_api.as_str()),
-        ("weave", "unix:///var/run/docker.sock")
+        (o.config.weave_bridge.as_str(), o.docker_api.clone()),
+        ("weave", EngineUrl::new("unix:///var/run/docker.sock"))
     );
     assert_eq!(
         (
@@ -137,8 +138,8 @@ fn values() {
         ("/run/x.sock", "", ":9")
     );
     assert_eq!(
-        (o.docker_api.as_str(), o.config.weave_bridge.as_str()),
-        ("", "w")
+        (o.docker_api.clone(), o.config.weave_bridge.as_str()),
+        (None, "w")
     );
     assert_eq!(o.paths.data_dir, Path::new("/d"));
     assert_eq!(
@@ -547,7 +548,7 @@ fn environment() {
         ),
         (7000, Mtu::Bytes(1300), "127.0.0.1:1", "")
     );
-    assert_eq!(o.docker_api, "tcp://x");
+    assert_eq!(o.docker_api, EngineUrl::new("tcp://x"));
     let paths = [&o.paths.data_dir, &o.paths.run_dir, &o.paths.bpf_dir]
         .map(|p| p.to_string_lossy().into_owned());
     assert_eq!(paths, ["/d", "/r", "/b"]);

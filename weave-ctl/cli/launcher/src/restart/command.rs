@@ -46,7 +46,7 @@ pub fn restart(env: &Env) -> Outcome {
         // For any other daemon, `launch` checks the certificates, in that daemon's environment.
         if matches!(running, RunningDaemon::Service) && wanted.file != layers.file {
             let options = checked(&wanted, env)?;
-            check_tls(&options.proxy, &options.docker_api)?;
+            check_tls(&options.proxy, options.docker_api.as_ref())?;
         }
         wanted.warn_of_ignored_variables(env)?;
     }

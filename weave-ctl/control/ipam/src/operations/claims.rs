@@ -30,7 +30,7 @@ impl Allocator {
         if self.admit(request) {
             let claim = AddressClaim {
                 request,
-                id: id.to_owned(),
+                id: id.into(),
                 cidr,
                 options,
                 tries: 0,
@@ -67,7 +67,7 @@ impl Allocator {
         let owner = self.owned.owner(claim.cidr.addr);
         if self.lifecycle.read_only
             && owner
-                .is_none_or(|owner| owner != claim.id && self.containers.dead.contains_key(owner))
+                .is_none_or(|owner| claim.id != owner && self.containers.dead.contains_key(owner))
         {
             return Some(Err(IpamError::NotSaved));
         }
@@ -121,17 +121,17 @@ impl Allocator {
     }
 
     fn claim_outside_range(&mut self, claim: &AddressClaim) -> Result<(), IpamError> {
-        let id = &claim.id;
+        let id = claim.id.as_str();
         let cidr = claim.cidr;
         let Some(owner) = self.owned.owner(cidr.addr).map(str::to_owned) else {
             self.record(id, claim.options.kind(), cidr);
             return Ok(());
         };
 
-        if owner == *id || id == ANONYMOUS {
+        if owner == id || id == ANONYMOUS {
             return Ok(());
         }
-        if !self.containers.dead.contains_key(&owner) {
+        if !self.containers.dead.contains_key(owner.as_str()) {
             return Err(IpamError::InUseBy(cidr, owner));
         }
 
@@ -141,7 +141,7 @@ impl Allocator {
     }
 
     fn claim_local(&mut self, claim: &AddressClaim) -> Result<(), IpamError> {
-        let id = &claim.id;
+        let id = claim.id.as_str();
         let cidr = claim.cidr;
         let Some(owner) = self.owned.owner(cidr.addr) else {
             self.space.claim(cidr.addr)?;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use weave_mesh::channel::ChannelContext;
+use weave_types::owner::OwnerId;
 
 use super::ipv6::is_internal;
 use super::{NameFilter, Names, TOMBSTONE_LIFE, tombstone};
@@ -56,10 +57,10 @@ impl Names {
     pub fn remove_stopped_containers(
         &mut self,
         out: &mut dyn ChannelContext,
-        running: &[String],
+        running: &[OwnerId],
         is_docker: impl Fn(&str) -> bool,
     ) {
-        let running: BTreeSet<&str> = running.iter().map(String::as_str).collect();
+        let running: BTreeSet<&str> = running.iter().map(OwnerId::as_str).collect();
         self.delete_where(out, |id| {
             is_docker(id.container()) && !running.contains(id.container())
         });

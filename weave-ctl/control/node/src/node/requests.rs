@@ -365,7 +365,7 @@ impl Node {
 
         for addr in released {
             let filter = NameFilter {
-                container: Some(owner.to_owned()),
+                container: Some(owner.into()),
                 addr: Some(Ipv4Addr::from(addr).into()),
                 name: None,
             };

@@ -17,6 +17,7 @@ use weave_mesh::crypto::Password;
 use weave_node::RequestError;
 use weave_node_handle::NodeHandle;
 use weave_types::address::Cidr;
+use weave_types::owner::OwnerId;
 
 use super::{ApiRoutes, invalid};
 
@@ -148,9 +149,9 @@ async fn adopt(node: NodeHandle, request: AdoptRing) -> Result<AdoptedRing, Erro
     })
 }
 
-fn owned_address((owner, cidr): (String, Cidr)) -> OwnedAddress {
+fn owned_address((owner, cidr): (OwnerId, Cidr)) -> OwnedAddress {
     OwnedAddress {
-        owner,
+        owner: owner.into(),
         address: cidr.into(),
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use weave_dns_server::host_fallback::HostFallbackSettings;
+use weave_docker::EngineUrl;
 use weave_docker::service::standby as docker;
 use weave_os::file;
 
@@ -24,7 +25,7 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct DnsHandover {
     /// Address of the Docker engine.
-    pub(crate) docker: String,
+    pub(crate) docker: EngineUrl,
     pub(crate) settings: HostFallbackSettings,
 }
 
@@ -56,13 +57,12 @@ pub fn release_dns_port(run_dir: &Path) {
 
 /// Describes what Docker's containers lose without weave. Without a record, the engine is
 /// `default_engine`, and the containers of `weave dns-args` aren't found.
-pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<String> {
+pub async fn container_losses(run_dir: &Path, default_engine: Option<&EngineUrl>) -> Vec<String> {
     let record = DnsHandover::read(run_dir);
     let record = record.as_ref();
-    let engine = record.map_or(default_engine, |record| record.docker.as_str());
-    if engine.is_empty() {
+    let Some(engine) = record.map(|record| &record.docker).or(default_engine) else {
         return Vec::new();
-    }
+    };
 
     let search = docker::container_losses(engine, |ip| {
         record.is_some_and(|record| record.settings.is_reached_at(ip))

@@ -219,7 +219,7 @@ pub(super) fn start_dns(
     options: &LaunchOptions,
     node: &NodeHandle,
 ) -> anyhow::Result<Option<DnsServer>> {
-    let has_fallback = options.dns.is_some() && options.standby && !options.docker_api.is_empty();
+    let has_fallback = options.dns.is_some() && options.standby && options.docker_api.is_some();
     if !has_fallback {
         release_dns_port(&options.paths.run_dir);
     }
@@ -243,12 +243,11 @@ pub(super) fn start_dns(
 
     // Queries may arrive before the node runs.
     node.zone().write().gaps = weave_names::gaps::ZoneGaps::Everything;
-    node.zone().write().awaits_docker = !options.docker_api.is_empty();
+    node.zone().write().awaits_docker = options.docker_api.is_some();
     let started = DnsServer::start(config.clone(), node.zone().clone());
     let server = started.context("Unable to start dns server")?;
 
-    if has_fallback {
-        let docker = options.docker_api.clone();
+    if has_fallback && let Some(docker) = options.docker_api.clone() {
         let run_dir = options.paths.run_dir.clone();
         server.handle().observe(config, move |settings| {
             let docker = docker.clone();

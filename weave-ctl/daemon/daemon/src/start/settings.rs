@@ -23,7 +23,7 @@ pub(super) fn host(
     weave_reconciler::Config {
         name,
         options: Arc::clone(&options.config),
-        uses_docker: !options.docker_api.is_empty(),
+        uses_docker: options.docker_api.is_some(),
         is_kubernetes: options.kubernetes.is_some(),
         mtu: match options.config.mtu {
             Mtu::Auto => None,
@@ -89,7 +89,13 @@ pub(super) fn control(
     let has_ended: HasEnded = Arc::new(move |id| {
         let docker = docker.clone();
         let id = id.to_owned();
-        async move { !docker.is_empty() && weave_docker::has_ended(&docker, &id).await }.boxed()
+        async move {
+            match docker {
+                Some(docker) => weave_docker::has_ended(&docker, &id).await,
+                None => false,
+            }
+        }
+        .boxed()
     });
 
     ControlRouteState {

@@ -23,13 +23,14 @@ use weave_policy::workload::check_name;
 use weave_process::problems::ContainerFeature;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::network::NetworkName;
+use weave_types::owner::OwnerId;
 use weave_types::sources;
 use weave_types::usable;
 
 use super::Cni;
 use crate::config::{Ipam, Route};
 use crate::error::{CniError, CniErrorCode};
-use crate::request::{ANNOTATION, ChosenAddress, CniRequest};
+use crate::request::{ANNOTATION, ChosenAddress, CniRequest, PodIdentity};
 use crate::result::{AddResult, ResultAddress, ResultInterface};
 use crate::routes;
 use crate::version::CniVersion;
@@ -287,7 +288,11 @@ impl Cni {
         let settings = self.endpoints.settings();
         let config = &request.config;
         let id = &request.attachment.container;
-        let [namespace, name, uid] = &request.pod;
+        let PodIdentity {
+            namespace,
+            name,
+            uid,
+        } = &request.pod;
 
         let [ingress, egress] = config.bandwidth().map(|(rate, burst)| {
             BandwidthLimit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}")))
@@ -299,10 +304,7 @@ impl Cni {
 
         let mut container = EndpointContainer {
             id: id.clone(),
-            name: match name.as_str() {
-                "" => format!("{id:.12}"),
-                name => name.to_owned(),
-            },
+            name: name.clone().unwrap_or_else(|| format!("{id:.12}")),
             aliases: request.aliases.iter().filter(is_chosen).cloned().collect(),
             namespace: Some(SavedNamespace::of(ns, &request.netns).await?),
             limits: Some(BandwidthLimits {
@@ -312,15 +314,19 @@ impl Cni {
             ..EndpointContainer::default()
         };
 
-        if settings.is_kubernetes && !namespace.is_empty() && !name.is_empty() {
+        if settings.is_kubernetes
+            && let Some(namespace) = namespace
+            && let Some(name) = name
+        {
             check_name(namespace).map_err(Error::Labels)?;
             check_name(name).map_err(Error::Labels)?;
+            let uid = uid.as_deref().unwrap_or_default();
             container.labels = Some(Endpoint::of_pod(namespace, name, uid));
         } else {
             container.set_labels(config.labels(), &BTreeSet::new())?;
         }
 
-        let is_podman = uid.is_empty() && (namespace.is_empty() || namespace == name);
+        let is_podman = uid.is_none() && (namespace.is_none() || namespace == name);
         // The author of a pod can pass labels to the plugin.
         if is_podman
             && !settings.is_kubernetes
@@ -329,17 +335,20 @@ impl Cni {
             container.sources = sources.parse().map_err(Error::from)?;
         }
 
-        if !name.is_empty() && !is_podman {
+        if let Some(name) = name
+            && !is_podman
+        {
+            let namespace = namespace.as_deref().unwrap_or_default();
             container.name = format!("{namespace}/{name}");
         } else if let Some(domain) = &settings.domain
-            && !name.is_empty()
+            && let Some(name) = name
         {
             let names = container.aliases.iter().chain([name]);
             container.dns_names = names.map(|name| qualify(name, domain)).collect();
         }
 
         Ok(Record {
-            owner: request.attachment.to_string(),
+            owner: request.attachment.to_string().into(),
             runtime: Runtime::Cni,
             port: request.attachment.port(),
             container,
@@ -374,7 +383,7 @@ impl Cni {
         subnet: Cidr,
     ) -> Result<Vec<IpNetwork>, Error> {
         let control = self.endpoints.control();
-        let owner = request.attachment.to_string();
+        let owner = OwnerId::from(request.attachment.to_string());
 
         let take = async {
             if chosen.is_empty() {

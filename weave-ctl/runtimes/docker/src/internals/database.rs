@@ -14,12 +14,13 @@ use memchr::memmem;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use weave_container_net::plugin_pair;
+use weave_containers::ContainerId;
 use weave_endpoints::PendingInterface;
 use weave_host_net::identity::PortIdentity;
 use weave_netlink::{Mac, parse_mac};
 use weave_types::address::{Cidr, network};
 
-use crate::{DockerContainer, availability, client};
+use crate::{DockerContainer, EngineUrl, NoEngine, availability, client};
 
 /// Database of sandboxes, below the engine's data directory.
 const DATABASE: &str = "network/files/local-kv.db";
@@ -59,7 +60,10 @@ struct SavedEndpoint {
 
 /// Returns the engine's data directory: the one among `known` whose database was written last, or
 /// else what the engine says.
-pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) -> Result<PathBuf> {
+pub(crate) async fn current_data_root(
+    known: BTreeSet<PathBuf>,
+    docker: Option<&EngineUrl>,
+) -> Result<PathBuf> {
     let latest = known
         .into_iter()
         .filter_map(|root| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root)))
@@ -75,7 +79,7 @@ pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) ->
         }
         _ => {
             let info: EngineInfoResponse =
-                availability::during_call(client::get(docker, "/info")).await?;
+                availability::during_call(client::get(docker.ok_or(NoEngine)?, "/info")).await?;
             Ok(info.docker_root_dir)
         }
     }
@@ -84,10 +88,10 @@ pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) ->
 /// Describes the container with this ID, whose namespace is at `netns_path`, without its image.
 pub(crate) async fn container_in(
     root: PathBuf,
-    id: String,
+    id: ContainerId,
     netns_path: String,
 ) -> Result<DockerContainer> {
-    let directory = root.join("containers").join(id);
+    let directory = root.join("containers").join(id.as_str());
     let container = spawn_blocking(move || super::description(&directory)).await?;
     let container = container.context("cannot read Docker's description of the container")?;
 
@@ -114,7 +118,7 @@ pub(crate) async fn container_with(
 }
 
 /// Returns the ID of the container with this endpoint, and the path of its namespace.
-fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(String, String)> {
+fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(ContainerId, String)> {
     let mut matching = endpoints(database);
     matching.retain(|endpoint| {
         let saved = &endpoint.ep_iface;
@@ -129,7 +133,7 @@ fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(String
     let [sandbox] = <[String; 1]>::try_from(sandboxes.into_iter().collect::<Vec<_>>()).ok()?;
 
     let path = super::starting::namespace_path(&sandbox);
-    Some((owner(database, &path)?.to_owned(), path))
+    Some((ContainerId::new(owner(database, &path)?), path))
 }
 
 /// Returns the IDs of the containers in the database below `root`, by the file names of their
@@ -183,7 +187,7 @@ pub(crate) async fn other_interfaces(
 /// sandbox.
 pub(crate) async fn container(
     data_roots: BTreeSet<PathBuf>,
-    docker: &str,
+    docker: Option<&EngineUrl>,
     sandbox: &str,
 ) -> Result<DockerContainer> {
     for root in data_roots {
@@ -192,7 +196,8 @@ pub(crate) async fn container(
         }
     }
 
-    let info: EngineInfoResponse = availability::during_call(client::get(docker, "/info")).await?;
+    let info: EngineInfoResponse =
+        availability::during_call(client::get(docker.ok_or(NoEngine)?, "/info")).await?;
     let container = container_below(info.docker_root_dir, sandbox).await?;
 
     container.context("Docker's data directory is unreadable, or does not name the container")

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::timeout;
+use weave_containers::ContainerId;
 
-use crate::{DockerContainer, lookup};
+use crate::{DockerContainer, EngineUrl, lookup};
 
 /// Time without an answer after which the remaining containers count as locked.
 const SILENCE: Duration = Duration::from_millis(100);
@@ -15,15 +16,18 @@ const SILENCE: Duration = Duration::from_millis(100);
 const MAX_CONCURRENT: usize = 16;
 
 /// Returns those of these containers that Docker is starting. If in doubt, a container counts.
-pub(crate) async fn locked_among(docker: &str, mut ids: BTreeSet<String>) -> BTreeSet<String> {
+pub(crate) async fn locked_among(
+    docker: &EngineUrl,
+    mut ids: BTreeSet<ContainerId>,
+) -> BTreeSet<ContainerId> {
     // Time a request that needs no lock, so that the timeout grows with the load of the engine.
     let began = Instant::now();
     let _ = lookup::list(docker, lookup::ContainerSelection::Running).await;
     let patience = SILENCE * 3 + began.elapsed() * 10;
 
     let answers = stream::iter(ids.clone())
-        .map(|id: String| async move {
-            let is_answered = timeout(patience, lookup::container_state(docker, &id))
+        .map(|id: ContainerId| async move {
+            let is_answered = timeout(patience, lookup::container_state(docker, id.as_str()))
                 .await
                 .is_ok();
             is_answered.then_some(id)
@@ -39,7 +43,7 @@ pub(crate) async fn locked_among(docker: &str, mut ids: BTreeSet<String>) -> BTr
 
 /// Returns the only container that is being started, if it has one of these names.
 pub(crate) async fn locked_container(
-    docker: &str,
+    docker: &EngineUrl,
     names: &BTreeSet<String>,
 ) -> Option<DockerContainer> {
     let mut silent = lookup::list_stopped(docker).await.ok()?;
@@ -48,8 +52,8 @@ pub(crate) async fn locked_container(
         .map(|container| container.id.clone())
         .collect();
     let mut answers = stream::iter(ids)
-        .map(|id: String| async move {
-            lookup::container_state(docker, &id).await;
+        .map(|id: ContainerId| async move {
+            lookup::container_state(docker, id.as_str()).await;
             id
         })
         .buffer_unordered(MAX_CONCURRENT);
@@ -63,7 +67,7 @@ pub(crate) async fn locked_container(
                 silent.retain(|container| answered.as_ref().is_some_and(|id| *id != container.id))
             }
             Err(_) if silent.len() == 1 => {
-                return lookup::with_image(docker, silent.pop()?).await.ok();
+                return lookup::with_image(Some(docker), silent.pop()?).await.ok();
             }
             Err(_) => break,
         }

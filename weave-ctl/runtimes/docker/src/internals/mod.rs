@@ -24,7 +24,7 @@ pub(crate) use self::database::{
     container, container_in, container_with, current_data_root, other_interfaces,
 };
 pub(crate) use self::locks::{locked_among, locked_container};
-use crate::DockerContainer;
+use crate::{DockerContainer, EngineUrl};
 
 /// Files of the engine in the directory of a container.
 const CONFIG: &str = "config.v2.json";
@@ -49,7 +49,7 @@ pub(crate) fn directory(container: &DockerContainer) -> Option<PathBuf> {
         .iter()
         .chain(&container.resolv_conf)
         .filter_map(|file| file.parent())
-        .find(|parent| parent.ends_with(&container.id))
+        .find(|parent| parent.ends_with(container.id.as_str()))
         .map(Path::to_owned)
 }
 
@@ -85,8 +85,7 @@ fn description(directory: &Path) -> Option<DockerContainer> {
 /// Describes a container by the files in its directory, if it runs. After a power failure the files
 /// still say that it does, so the process is checked.
 pub(crate) fn running_container(id: &ContainerId, directory: &Path) -> Option<DockerContainer> {
-    description(directory)
-        .filter(|found| found.id == id.as_str() && found.open(id.as_str()).is_ok())
+    description(directory).filter(|found| found.id == *id && found.open(id.as_str()).is_ok())
 }
 
 /// Returns the time at which the engine last wrote the [`description`].
@@ -139,7 +138,7 @@ impl Drop for StartDelay {
 /// API.
 pub(crate) async fn verify(
     data_roots: BTreeSet<PathBuf>,
-    docker: &str,
+    docker: Option<&EngineUrl>,
     running: &DockerContainer,
 ) -> Result<()> {
     let found = container(data_roots, docker, &running.netns_path).await?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use memchr::memmem;
+use weave_containers::{ContainerId, DockerNetworkId};
 
 use super::{CONFIG, database};
 use crate::DockerContainer;
@@ -21,10 +22,10 @@ const KEY_LENGTH: usize = 12;
 /// Docker network whose containers are wanted.
 #[derive(Clone, Debug)]
 pub(crate) struct NetworkFilter {
-    pub(crate) id: String,
+    pub(crate) id: DockerNetworkId,
     pub(crate) name: String,
     /// IDs of containers that have their endpoint already.
-    pub(crate) connected: BTreeSet<String>,
+    pub(crate) connected: BTreeSet<ContainerId>,
 }
 
 /// Returns the containers of a network that have a namespace, but don't run yet. Their `netns_path`
@@ -35,7 +36,7 @@ pub(crate) fn with_namespace(root: &Path, network: &NetworkFilter) -> Result<Vec
     let mut found = Vec::new();
 
     for (id, path) in namespaces(root)? {
-        if let Some(container) = waiting(&root.join("containers").join(id), network) {
+        if let Some(container) = waiting(&root.join("containers").join(id.as_str()), network) {
             found.push(DockerContainer {
                 netns_path: path,
                 ..container
@@ -58,7 +59,7 @@ pub(crate) fn stopped(root: &Path, network: &NetworkFilter) -> Result<Vec<Docker
 }
 
 /// Returns the path of each mounted network namespace, by the ID of its container.
-pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<String, String>> {
+pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<ContainerId, String>> {
     let mounted = mounted_namespaces();
     let mut paths = BTreeMap::new();
 
@@ -69,7 +70,7 @@ pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<String, String>> {
 
         for (key, path) in &mounted {
             match owners.get(key) {
-                Some(container) => drop(paths.insert(container.clone(), path.clone())),
+                Some(container) => drop(paths.insert(ContainerId::new(container), path.clone())),
                 None => is_complete = false,
             }
         }

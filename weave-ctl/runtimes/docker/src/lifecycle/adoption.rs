@@ -65,7 +65,7 @@ struct CandidateContainer {
 }
 
 /// Returns the key of the DNS server that a container has until it has an endpoint.
-pub(super) fn starting_key(container: &str) -> String {
+pub(super) fn starting_key(container: &ContainerId) -> String {
     format!("starting:{container}")
 }
 
@@ -179,7 +179,9 @@ impl VethAdoption {
         NetworkFilter {
             id: self.request.network_id.clone(),
             name: self.network.name.clone().unwrap_or_default(),
-            connected: connected.map(|record| record.container.id).collect(),
+            connected: connected
+                .map(|record| ContainerId::new(record.container.id))
+                .collect(),
         }
     }
 
@@ -187,7 +189,8 @@ impl VethAdoption {
         &mut self,
         data_roots: BTreeSet<PathBuf>,
     ) -> Result<Vec<StartingContainer>> {
-        self.data_root = internals::current_data_root(data_roots, &self.host.docker).await?;
+        self.data_root =
+            internals::current_data_root(data_roots, self.host.docker.as_ref()).await?;
 
         let (root, filter) = (self.data_root.clone(), self.filter().await);
         let containers = spawn_blocking(move || starting::with_namespace(&root, &filter)).await??;
@@ -233,9 +236,9 @@ impl VethAdoption {
         }
 
         if is_api_serving && !hidden.is_empty() {
-            let ids = hidden.iter().map(|container| container.id.to_string());
-            let locked = internals::locked_among(&self.host.docker, ids.collect()).await;
-            hidden.retain(|container| locked.contains(container.id.as_str()));
+            let ids = hidden.iter().map(|container| container.id.clone());
+            let locked = internals::locked_among(self.host.engine()?, ids.collect()).await;
+            hidden.retain(|container| locked.contains(&container.id));
         }
 
         Ok(hidden)
@@ -261,7 +264,7 @@ impl VethAdoption {
         let is_restricted = policy.is_none_or(|world| world.enforced_on(workload).is_some());
 
         StartingContainer {
-            id: ContainerId::new(&container.id),
+            id: container.id.clone(),
             name: container.name.clone(),
             // The API is silent while Docker restarts its containers, but this field has come with
             // the same release.

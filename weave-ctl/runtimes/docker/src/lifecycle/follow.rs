@@ -8,11 +8,12 @@ use weave_api_types::Notice;
 use weave_containers::{ContainerId, TrackerEvent};
 use weave_node::ContainerLife;
 use weave_process::problems;
+use weave_types::owner::OwnerId;
 
 use super::{DockerHost, LifecycleHandle};
 use crate::events::{self, EngineEvent};
 use crate::plugin::network::{self, WeaveNetworkKeeper, WeaveNetworkProblem};
-use crate::{DockerError, availability};
+use crate::{DockerError, EngineUrl, availability};
 
 /// Pause between checks whether the engine answers, and has the network `weave`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -20,15 +21,21 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Reader of one engine's events.
 pub(crate) struct EngineFollower {
     host: Arc<DockerHost>,
+    docker: EngineUrl,
     lifecycle: LifecycleHandle,
     /// Asks for the next check of the network `weave` at once.
     check_now: Notify,
 }
 
 impl EngineFollower {
-    pub(crate) fn new(host: Arc<DockerHost>, lifecycle: LifecycleHandle) -> Self {
+    pub(crate) fn new(
+        host: Arc<DockerHost>,
+        docker: EngineUrl,
+        lifecycle: LifecycleHandle,
+    ) -> Self {
         Self {
             host,
+            docker,
             lifecycle,
             check_now: Notify::new(),
         }
@@ -43,7 +50,7 @@ impl EngineFollower {
     ) {
         let host = &self.host;
         let events = events::watch(
-            &host.docker,
+            &self.docker,
             &host.connect_now,
             events::FIRST_PAUSE,
             |event| self.on_event(event),
@@ -72,8 +79,9 @@ impl EngineFollower {
         }
     }
 
-    async fn on_connected(&self, ids: Vec<String>, first: bool) {
-        let running = ids.iter().map(ContainerId::new).collect();
+    async fn on_connected(&self, running: Vec<ContainerId>, first: bool) {
+        let ids = running.iter().map(OwnerId::from).collect();
+        let running = running.into_iter().collect();
 
         // The node releases the resources of all containers that are not listed. The call fails
         // only if the daemon is stopping.
@@ -110,7 +118,7 @@ impl EngineFollower {
 
     /// Returns whether the engine answers, and brings the network up to date if so.
     async fn check(&self, keeper: Option<&mut WeaveNetworkKeeper>) -> bool {
-        if network::check(&self.host.docker).await.is_err() {
+        if network::check(&self.docker).await.is_err() {
             return false;
         }
 

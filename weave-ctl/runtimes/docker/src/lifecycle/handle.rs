@@ -80,10 +80,10 @@ impl LifecycleHandle {
 
     fn call_about(
         &self,
-        id: &str,
+        id: &ContainerId,
         event_for: impl FnOnce(CallId, ContainerId) -> TrackerEvent,
     ) -> ContainerCall {
-        let container = ContainerId::new(id);
+        let container = id.clone();
         let (call, answer) = self.call(|call| event_for(call, container.clone()));
 
         ContainerCall {
@@ -139,7 +139,7 @@ impl LifecycleHandle {
 
     /// Registers a client that is about to start the container with this full ID.
     #[must_use]
-    pub(crate) fn expect_start(&self, id: &str) -> PendingStart {
+    pub(crate) fn expect_start(&self, id: &ContainerId) -> PendingStart {
         PendingStart(
             self.call_about(id, |call, container| TrackerEvent::ProxyStart {
                 call,
@@ -149,7 +149,7 @@ impl LifecycleHandle {
     }
 
     /// Waits until the container with this full ID has neither a pending start nor an update.
-    pub(crate) async fn wait_until_idle(&self, id: &str) {
+    pub(crate) async fn wait_until_idle(&self, id: &ContainerId) {
         let mut call = self.call_about(id, |call, container| TrackerEvent::AwaitIdle {
             call,
             container,

@@ -33,6 +33,7 @@ use weave_process::problems;
 use weave_process::ticks;
 use weave_types::Now;
 use weave_types::address::Cidr;
+use weave_types::owner::OwnerId;
 
 pub(crate) use self::follow::EngineFollower;
 pub(crate) use self::handle::{Inbox, LifecycleHandle, PendingStart, TrackerMessage};
@@ -43,7 +44,7 @@ use crate::options::ProxyOptions;
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::options::{DockerNetworkStore, FILE_NAME};
 use crate::service::DockerSettings;
-use crate::{internals, lookup};
+use crate::{EngineUrl, NoEngine, internals, lookup};
 
 /// Prefix of the keys in the store, which the container's ID follows.
 const STORE_PREFIX: &str = "docker-container:";
@@ -55,8 +56,8 @@ pub(crate) struct DockerHost {
     pub(crate) endpoints: Endpoints,
     pub(crate) networks: Arc<DockerNetworkStore>,
     pub(crate) dns: ContainerDns,
-    /// Address of the engine; empty if the daemon follows none.
-    pub(crate) docker: String,
+    /// Address of the engine; `None` if the daemon follows none.
+    pub(crate) docker: Option<EngineUrl>,
     proxy: ProxyOptions,
     inspections: Semaphore,
     /// Ends the pause before the next connection to the engine.
@@ -76,6 +77,11 @@ impl DockerHost {
             inspections: Semaphore::new(MAX_INSPECTIONS),
             connect_now: Notify::new(),
         }
+    }
+
+    /// Returns the address of the engine, for a request that needs one.
+    pub(crate) fn engine(&self) -> Result<&EngineUrl, NoEngine> {
+        self.docker.as_ref().ok_or(NoEngine)
     }
 
     /// Returns the policy in force; `None` until the daemon knows it.
@@ -185,7 +191,7 @@ impl Lifecycle {
             .map(|(id, saved)| (ContainerId::new(id), saved));
 
         let config = TrackerConfig {
-            follows_engine: !host.docker.is_empty(),
+            follows_engine: host.docker.is_some(),
             epoch: UNIX_EPOCH
                 .elapsed()
                 .unwrap_or_default()
@@ -319,7 +325,7 @@ impl Lifecycle {
                 } else {
                     Readiness::Unready
                 };
-                node.tell(NodeInput::Readiness(container.to_string(), readiness))
+                node.tell(NodeInput::Readiness(OwnerId::from(&container), readiness))
                     .await;
             }
             TrackerAction::ReleaseQueries => node.zone().write().awaits_docker = false,
@@ -379,7 +385,8 @@ async fn sleep_until(deadline: Option<Now>) {
 }
 
 async fn list_containers(host: Arc<DockerHost>) -> FinishedTask {
-    let list = match lookup::list_by_state(&host.docker).await {
+    let listed = async { lookup::list_by_state(host.engine()?).await };
+    let list = match listed.await {
         Ok(list) => list,
         Err(error) => {
             tracing::info!(%error, "cannot list the containers");
@@ -387,10 +394,10 @@ async fn list_containers(host: Arc<DockerHost>) -> FinishedTask {
         }
     };
 
-    let all: Vec<String> = list
+    let all: Vec<OwnerId> = list
         .running
         .union(&list.stopped)
-        .map(ToString::to_string)
+        .map(OwnerId::from)
         .collect();
     host.endpoints.docker_has(&all).await;
 

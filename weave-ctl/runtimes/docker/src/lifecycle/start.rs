@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 use weave_container_net::container_guard::{self, ContainerGuard};
 use weave_container_net::{namespaces, plugin_pair};
 use weave_containers::{
-    AddressRequest, ContainerId, EndpointId, JoinRequest, JoiningContainer, Restriction,
-    SavedContainer, StartOutcome, StartStep,
+    AddressRequest, EndpointId, JoinRequest, JoiningContainer, Restriction, SavedContainer,
+    StartOutcome, StartStep,
 };
 use weave_names::containers::DnsClient;
 use weave_netlink::link::Link;
@@ -190,7 +190,7 @@ impl StartJob {
             && self.unmounted.is_empty()
         {
             let host = self.netlink().ns().id();
-            self.unmounted = namespaces::of_container(&container.id).await;
+            self.unmounted = namespaces::of_container(container.id.as_str()).await;
             self.unmounted.retain(|ns| ns.id() != host);
         }
 
@@ -199,7 +199,8 @@ impl StartJob {
 
     async fn identify(&mut self, data_roots: BTreeSet<PathBuf>) -> Result<StartOutcome> {
         let container =
-            internals::container(data_roots, &self.host.docker, &self.namespace_path).await?;
+            internals::container(data_roots, self.host.docker.as_ref(), &self.namespace_path)
+                .await?;
         let container = Arc::clone(self.container.insert(Arc::new(container)));
 
         // The search reads all of `/proc`. Only a container with rules would fail if its namespace
@@ -219,7 +220,7 @@ impl StartJob {
     }
 
     async fn list_stopped(&self) -> Result<StartOutcome> {
-        let stopped = availability::during_call(lookup::list_stopped(&self.host.docker)).await?;
+        let stopped = availability::during_call(lookup::list_stopped(self.host.engine()?)).await?;
 
         Ok(StartOutcome::StoppedSandboxes(
             stopped.iter().any(DockerContainer::is_sandbox),
@@ -241,7 +242,8 @@ impl StartJob {
             Some(saved) => found.image = saved.image,
             None => {
                 found =
-                    availability::during_call(lookup::with_image(&self.host.docker, found)).await?
+                    availability::during_call(lookup::with_image(self.host.docker.as_ref(), found))
+                        .await?
             }
         }
 
@@ -371,7 +373,7 @@ impl StartJob {
         }
 
         // Without an engine to describe the container, its interface is all that is known about it.
-        let client = if self.host.docker.is_empty() {
+        let client = if self.host.docker.is_none() {
             DnsClient::container(&self.port)
         } else {
             DnsClient::Unknown
@@ -444,7 +446,7 @@ impl StartJob {
 
 fn identified(container: &DockerContainer, has_namespace: bool) -> StartOutcome {
     StartOutcome::Identified(JoiningContainer {
-        id: ContainerId::new(&container.id),
+        id: container.id.clone(),
         directory: internals::directory(container),
         is_sandbox: container.is_sandbox(),
         obstacle: container.sandbox_obstacle(),

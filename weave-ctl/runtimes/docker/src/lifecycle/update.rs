@@ -23,6 +23,7 @@ use weave_node::{ContainerLife, RequestError};
 use weave_process::problems::ContainerFeature;
 use weave_process::{kill, stderr};
 use weave_types::address::Cidr;
+use weave_types::owner::OwnerId;
 
 use super::adoption::{self, starting_key};
 use super::{DockerHost, read_running};
@@ -32,7 +33,7 @@ use crate::plugin::container_dns::RESOLVER;
 use crate::plugin::finishing::{self, FinishingTrigger};
 use crate::plugin::options::DockerNetworkRecord;
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
-use crate::{image, internals};
+use crate::{NoEngine, image, internals};
 
 const BANDWIDTH_LIMIT: ContainerFeature = ContainerFeature {
     effect: "the bandwidth is not limited",
@@ -59,6 +60,12 @@ enum StepError {
 impl From<NetError> for StepError {
     fn from(error: NetError) -> Self {
         Self::Interface(error.into())
+    }
+}
+
+impl From<NoEngine> for StepError {
+    fn from(error: NoEngine) -> Self {
+        NetError::from(error).into()
     }
 }
 
@@ -136,7 +143,7 @@ impl UpdateJob {
             UpdateStep::Explain(text) => self.explain(&text),
             UpdateStep::DescribeDnsClient => self.describe_dns_client()?,
             UpdateStep::DisableRestarts => {
-                lookup::disable_restarts(&self.host.docker, self.id.as_str()).await?
+                lookup::disable_restarts(self.host.engine()?, &self.id).await?
             }
             UpdateStep::Attach => self.attach().await?,
             UpdateStep::ServeSandboxDns => self.serve_sandbox_dns().await?,
@@ -187,11 +194,11 @@ impl UpdateJob {
         let network = self
             .host
             .networks
-            .get(&endpoint.network_id)
+            .get(endpoint.network_id.as_ref()?)
             .filter(DockerNetworkRecord::is_bridge)?;
 
         Some(Cidr {
-            addr: endpoint.ipv4_address()?.into(),
+            addr: endpoint.address?.into(),
             ..*network.subnets.first()?
         })
     }
@@ -289,7 +296,7 @@ impl UpdateJob {
         }
 
         let _permit = self.host.inspections.acquire().await;
-        lookup::find_at(&self.host.docker, self.id.as_str()).await
+        lookup::find_at(self.host.engine()?, self.id.as_str()).await
     }
 
     async fn endpoints_with_record(&self, found: &DockerContainer) -> BTreeMap<String, EndpointId> {
@@ -305,18 +312,16 @@ impl UpdateJob {
     }
 
     async fn id_with_record(&self, endpoint: &NetworkEndpoint) -> Option<EndpointId> {
-        let port = plugin_pair::port(&endpoint.id);
-        if !self
-            .endpoints()
-            .records(|record| record.port == port)
-            .await
-            .is_empty()
-        {
-            return Some(EndpointId::new(&endpoint.id));
+        if let Some(id) = &endpoint.id {
+            let port = plugin_pair::port(id.as_str());
+            let records = self.endpoints().records(|record| record.port == port).await;
+            if !records.is_empty() {
+                return Some(id.clone());
+            }
         }
 
         // The address may have passed to another container since the inspection.
-        let id = docker_veth::endpoint_id(endpoint.ipv4_address()?);
+        let id = docker_veth::endpoint_id(endpoint.address?);
         let port = plugin_pair::port(&id);
         let records = self
             .endpoints()
@@ -379,20 +384,23 @@ impl UpdateJob {
     /// Returns whether an endpoint is on a weave network, and its port is gone.
     async fn has_lost_interface(&self, endpoint: &NetworkEndpoint) -> bool {
         // An endpoint has no ID until Docker has created it.
-        if endpoint.id.is_empty() || !self.host.networks.contains(&endpoint.network_id) {
+        let (Some(id), Some(network_id)) = (&endpoint.id, &endpoint.network_id) else {
+            return false;
+        };
+        if !self.host.networks.contains(network_id) {
             return false;
         }
 
         let port = match self.bridge_address(endpoint) {
             Some(address) => plugin_pair::port(&docker_veth::endpoint_id(address.addr.into())),
-            None => plugin_pair::port(&endpoint.id),
+            None => plugin_pair::port(id.as_str()),
         };
         matches!(self.endpoints().netlink().find_link(&port).await, Ok(None))
     }
 
     async fn report(&self, status: ContainerStatus) -> Result<(), Error> {
         let control = self.endpoints().control();
-        let id = self.id.to_string();
+        let id = OwnerId::from(&self.id);
 
         match status {
             ContainerStatus::Running => control.tell(ContainerLife::Started(id)).await?,
@@ -432,7 +440,7 @@ impl UpdateJob {
     async fn end_run(&self) {
         self.set_dns_client(None);
         self.host.dns.leave(&self.sandbox_key()).await;
-        self.host.dns.leave(&starting_key(self.id.as_str())).await;
+        self.host.dns.leave(&starting_key(&self.id)).await;
     }
 
     async fn serve_sandbox_dns(&self) -> Result<(), NetError> {
@@ -459,7 +467,7 @@ impl UpdateJob {
         }
 
         self.serve_dns(endpoint.as_str(), &port).await?;
-        self.host.dns.leave(&starting_key(self.id.as_str())).await;
+        self.host.dns.leave(&starting_key(&self.id)).await;
 
         Ok(())
     }
@@ -521,7 +529,7 @@ impl UpdateJob {
     }
 
     async fn confine_on_gateway_bridge(&self) -> Result<(), StepError> {
-        let confined = finishing::confine(&self.host, self.id.as_str(), &self.opened()?.ns);
+        let confined = finishing::confine(&self.host, &self.id, &self.opened()?.ns);
 
         match confined.await {
             Err(error @ NetError::NoDocker { .. }) => Err(error.into()),
@@ -534,7 +542,8 @@ impl UpdateJob {
         endpoint: &EndpointId,
         data_roots: BTreeSet<PathBuf>,
     ) -> Result<(), StepError> {
-        let verified = internals::verify(data_roots, &self.host.docker, self.found()?).await;
+        let verified =
+            internals::verify(data_roots, self.host.docker.as_ref(), self.found()?).await;
         let verified = verified.map_err(|error| error.to_string());
 
         internals::EARLY_RULES.record(&plugin_pair::port(endpoint.as_str()), verified.clone());
@@ -549,7 +558,7 @@ impl UpdateJob {
             return Ok(UpdateOutcome::Stopped);
         }
 
-        match lookup::container_state(&self.host.docker, id).await {
+        match lookup::container_state(self.host.engine()?, id).await {
             ContainerState::Running(pid) if found.is_none_or(|found| found.pid == Some(pid)) => {
                 Ok(UpdateOutcome::Done)
             }
@@ -559,14 +568,16 @@ impl UpdateJob {
     }
 
     async fn kill(&self, prevents_restart: bool) {
-        let docker = &self.host.docker;
         let id = self.id.as_str();
         let Some(pid) = self.found.as_ref().and_then(|found| found.pid) else {
             return;
         };
 
         let killed = if prevents_restart {
-            lookup::kill(docker, id).await
+            match self.host.engine() {
+                Ok(docker) => lookup::kill(docker, &self.id).await,
+                Err(error) => Err(error.into()),
+            }
         } else {
             // `kill_if` opens the process before the check, so it never kills another process that
             // reuses the PID.
@@ -602,7 +613,7 @@ impl UpdateJob {
         }
 
         let requested = self.requested_addresses();
-        let slot = self.endpoints().lock(&found.id).await;
+        let slot = self.endpoints().lock(found.id.as_str()).await;
         let has_port = slot.port().await?.is_some();
 
         // `weave attach` holds for all runs, but the proxy's options are read anew for each.
@@ -701,7 +712,7 @@ impl UpdateJob {
         record.options.dns = true;
         record.container.has_fixed_address = endpoint.has_fixed_address();
         record.container.has_small_pool = endpoint
-            .ipv4_address()
+            .address
             .is_some_and(|address| self.host.networks.is_in_small_pool(address));
         record
             .container
@@ -752,11 +763,10 @@ impl UpdateJob {
 
     fn is_on_named_network(&self, endpoint: &NetworkEndpoint) -> bool {
         let networks = self.endpoints().control().node.networks();
-        let address = endpoint.address.as_deref().unwrap_or_default();
 
-        address
-            .parse()
-            .is_ok_and(|address| networks.at(address).is_some())
+        endpoint
+            .address
+            .is_some_and(|address| networks.at(address.into()).is_some())
     }
 }
 
@@ -787,7 +797,7 @@ fn names(
     let aliases = endpoint.aliases.iter().flatten();
 
     // Docker makes the short ID the host name and an alias; users did not ask for that name.
-    let short_id = container.id.get(..12);
+    let short_id = container.id.as_str().get(..12);
 
     aliases
         .chain(hostname)

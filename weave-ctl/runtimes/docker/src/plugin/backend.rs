@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 use weave_container_net::plugin_pair;
+use weave_containers::EndpointId;
 use weave_endpoints::control::{ANONYMOUS, AddressLifetime, AddressPreference};
 use weave_endpoints::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted};
 use weave_netlink::Mac;
@@ -18,8 +19,10 @@ use weave_node::{ReportDetail, RequestError};
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::{Network, NetworkReference, NetworkSpec, Networks};
+use weave_types::owner::OwnerId;
 
 use super::{PluginRefusal, successor};
+use crate::EngineUrl;
 
 /// Time limit for an address. Docker doesn't wait much longer for a plugin.
 const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
@@ -82,7 +85,7 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
         &self,
         _: Cidr,
         _: BTreeSet<Address>,
-        _: &str,
+        _: Option<&EngineUrl>,
     ) -> impl Future<Output = Result<Cidr, PluginRefusal>> + Send {
         std::future::ready(Err(PluginRefusal::NotRunning))
     }
@@ -102,7 +105,7 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
     }
 
     /// Deletes the interface of an endpoint, if it exists.
-    fn delete_endpoint(&self, id: &str) -> impl Future<Output = Result<(), Error>> + Send;
+    fn delete_endpoint(&self, id: &EndpointId) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
 /// Returns the addresses of the plugin's interfaces.
@@ -205,16 +208,17 @@ impl PluginBackend for Endpoints {
         }
 
         // An anonymous address without an interface is left over from a crash of Docker.
-        let anonymous = ip.to_string();
+        let anonymous = OwnerId::from(ip.to_string());
         let owners = self.control().owners().await.map_err(Error::from)?;
         let mut others = owners.iter().filter(|(owner, _)| *owner != anonymous);
         Ok(others.any(|(_, owned)| owned.iter().any(|cidr| cidr.addr == addr)))
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), PluginRefusal> {
+        let owner = OwnerId::from(ANONYMOUS);
         let claimed = self
             .control()
-            .claim(ANONYMOUS, cidr, AddressLifetime::UntilReleased);
+            .claim(&owner, cidr, AddressLifetime::UntilReleased);
         Ok(self
             .within(ADDRESS_TIMEOUT, claimed.map_err(Error::Claim))
             .await?)
@@ -224,14 +228,15 @@ impl PluginBackend for Endpoints {
         &self,
         range: Cidr,
         excluded: BTreeSet<Address>,
-        docker: &str,
+        docker: Option<&EngineUrl>,
     ) -> Result<Cidr, PluginRefusal> {
         let mut preference = AddressPreference::of(successor::address(self, docker, range).await);
         preference.excluded.clone_from(&excluded);
 
+        let owner = OwnerId::from(ANONYMOUS);
         let allocated =
             self.control()
-                .allocate(ANONYMOUS, range, preference, AddressLifetime::UntilReleased);
+                .allocate(&owner, range, preference, AddressLifetime::UntilReleased);
         let saved =
             allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
 
@@ -270,8 +275,8 @@ impl PluginBackend for Endpoints {
         Ok(attached.log().interface.mac.unwrap_or_default())
     }
 
-    async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {
-        self.lock(&plugin_pair::port(id))
+    async fn delete_endpoint(&self, id: &EndpointId) -> Result<(), Error> {
+        self.lock(&plugin_pair::port(id.as_str()))
             .await
             .detach(None)
             .await

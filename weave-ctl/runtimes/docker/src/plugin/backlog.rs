@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use hyper::Method;
 use serde_json::Value;
+use weave_containers::{ContainerId, EndpointId};
 
 use super::UNAVAILABLE_CODE;
 use crate::client::{self, DockerError};
-use crate::lookup;
+use crate::{EngineUrl, lookup};
 
 /// File in the data directory with one [`PendingRemoval`] per line.
 pub(crate) const REMOVALS: &str = "weave-released";
@@ -27,7 +28,7 @@ const MAX_ATTEMPTS: u32 = 30;
 pub(crate) enum PendingRemoval {
     Address(Ipv4Addr),
     /// Endpoint, by its ID.
-    Endpoint(String),
+    Endpoint(EndpointId),
 }
 
 /// The files of the backlog. The standby process writes them, and the daemon takes them.
@@ -73,7 +74,7 @@ impl Backlog {
 
         text.lines()
             .filter_map(|line| match line.strip_prefix("endpoint ") {
-                Some(id) => Some(PendingRemoval::Endpoint(id.to_owned())),
+                Some(id) => Some(PendingRemoval::Endpoint(EndpointId::new(id))),
                 None => line.parse().ok().map(PendingRemoval::Address),
             })
             .collect()
@@ -110,19 +111,19 @@ impl Backlog {
 pub(crate) struct ContainerRestarter {
     /// Number of attempts, by container ID. A failed attempt replaces the error by which the
     /// container was found.
-    attempts: BTreeMap<String, u32>,
+    attempts: BTreeMap<ContainerId, u32>,
 }
 
 /// Container whose last start has failed, and that Docker would start again.
 struct FailedContainer {
-    id: String,
+    id: ContainerId,
     name: String,
     was_refused: bool,
     /// Whether the daemon ended while it was hiding the container's interface; see
     /// [`weave_containers::StartStep::HideInterface`].
     was_interrupted: bool,
     /// ID of the container whose network namespace it shares.
-    parent: Option<String>,
+    parent: Option<ContainerId>,
 }
 
 impl ContainerRestarter {
@@ -130,7 +131,7 @@ impl ContainerRestarter {
     ///
     /// # Errors
     /// If the engine at `host` doesn't answer.
-    pub(crate) async fn run(&mut self, host: &str) -> Result<bool, DockerError> {
+    pub(crate) async fn run(&mut self, host: &EngineUrl) -> Result<bool, DockerError> {
         let mut failed = list_failed(host).await?;
         // A sidecar can start only after its parent.
         failed.sort_by_key(|container| container.parent.is_some());
@@ -179,7 +180,7 @@ impl ContainerRestarter {
     }
 }
 
-async fn list_failed(host: &str) -> Result<Vec<FailedContainer>, DockerError> {
+async fn list_failed(host: &EngineUrl) -> Result<Vec<FailedContainer>, DockerError> {
     let mut failed = Vec::new();
 
     for container in lookup::list_stopped(host).await? {
@@ -201,7 +202,7 @@ async fn list_failed(host: &str) -> Result<Vec<FailedContainer>, DockerError> {
                 was_interrupted: error.contains(weave_container_net::plugin_pair::GUEST_END),
                 parent: text_at(&details, "/HostConfig/NetworkMode")
                     .strip_prefix("container:")
-                    .map(str::to_owned),
+                    .map(ContainerId::new),
             });
         }
     }
@@ -308,7 +309,7 @@ mod tests {
         let backlog = Backlog::new(dir.path());
         let removals = || {
             [
-                PendingRemoval::Endpoint("e1".to_owned()),
+                PendingRemoval::Endpoint(EndpointId::new("e1")),
                 PendingRemoval::Address([10, 32, 0, 1].into()),
             ]
         };

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde_json::{Value, json};
 use weave_container_net::docker_veth;
-use weave_containers::{AddressRequest, EndpointId};
+use weave_containers::{AddressRequest, DockerNetworkId, EndpointId};
 use weave_netlink::Mac;
 use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
 
@@ -251,12 +251,12 @@ impl<B: PluginBackend> Plugin<B> {
         };
 
         // Docker releases only the addresses that it has got. The first error is the one to report.
-        let _ = self.release_address(pool, &address.ip().to_string()).await;
+        let _ = self.release_address(pool, address.ip()).await;
         Err(refusal)
     }
 
     /// Returns Docker's ID of the bridge network with this pool.
-    async fn bridge_with(&self, pool: AddressPool) -> Result<String, PluginRefusal> {
+    async fn bridge_with(&self, pool: AddressPool) -> Result<DockerNetworkId, PluginRefusal> {
         if self.networks.with_pool(pool).is_empty() {
             self.look_up().await?;
         }
@@ -285,13 +285,13 @@ impl<B: PluginBackend> Plugin<B> {
         pool: AddressPool,
         address: Ipv4Addr,
     ) -> Result<(), PluginRefusal> {
-        let endpoint = docker_veth::endpoint_id(address);
+        let endpoint = EndpointId::new(docker_veth::endpoint_id(address));
         self.leave(&endpoint).await;
         self.delete_endpoint(&endpoint).await;
 
         // The gateway and the auxiliary addresses of a network that Docker has failed to create
         // were never allocated.
-        match self.release_address(pool, &address.to_string()).await {
+        match self.release_address(pool, address.into()).await {
             Err(PluginRefusal::Allocator(_)) => Ok(()),
             released => released,
         }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use weave_container_net::plugin_pair;
-use weave_containers::{EndpointId, JoinAdmission, JoinRequest, TrackerEvent};
+use weave_containers::{DockerNetworkId, EndpointId, JoinAdmission, JoinRequest, TrackerEvent};
 use weave_netlink::netns::HOST_ROOT;
 use weave_netlink::{Mac, Netns, mac_text};
 use weave_types::address::{IpNetwork, ipv4, network};
@@ -26,6 +26,7 @@ use super::options::{self, DockerNetworkKind, DockerNetworkRecord, DockerNetwork
 use super::server::PluginRequest;
 use super::{PluginRefusal, finishing, routes};
 use crate::lifecycle::{DockerHost, LifecycleHandle};
+use crate::{DockerError, EngineUrl, NoEngine};
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
@@ -126,8 +127,8 @@ pub struct Plugin<B> {
     pub backend: B,
     /// Work that is left for the daemon.
     pub(crate) backlog: Backlog,
-    /// Address of the Docker engine; empty if there is none.
-    pub docker: String,
+    /// Address of the Docker engine; `None` if there is none.
+    pub docker: Option<EngineUrl>,
     /// Names of the driver with [`IpamDriver::Bridge`], and of that with [`IpamDriver::Mesh`].
     pub drivers: Vec<String>,
     /// Networks with their options.
@@ -149,6 +150,11 @@ pub(crate) struct ContainerServices {
 }
 
 impl<B: PluginBackend> Plugin<B> {
+    /// Returns the address of the engine, for a request that needs one.
+    pub(super) fn engine(&self) -> Result<&EngineUrl, DockerError> {
+        Ok(self.docker.as_ref().ok_or(NoEngine)?)
+    }
+
     /// Carries out the removals that the standby process has confirmed to Docker.
     pub(crate) async fn catch_up(&self) {
         if B::STANDBY {
@@ -258,7 +264,7 @@ impl<B: PluginBackend> Plugin<B> {
             .map(|address| address.to_string())
             .unwrap_or_default();
 
-        let port = plugin_pair::port(&request.endpoint_id);
+        let port = plugin_pair::port(request.endpoint_id.as_str());
         let mac = self.backend.create_port(port, given, &addrs).await?;
         for address in &addrs {
             self.promised.remove(address.ip());
@@ -271,19 +277,19 @@ impl<B: PluginBackend> Plugin<B> {
     }
 
     /// Handles `DeleteEndpoint`.
-    pub(super) async fn delete_endpoint(&self, id: &str) {
+    pub(super) async fn delete_endpoint(&self, id: &EndpointId) {
         if let Err(error) = self.backend.delete_endpoint(id).await {
-            tracing::warn!(%error, endpoint = id, "cannot remove the interface of a Docker endpoint");
+            tracing::warn!(%error, endpoint = id.as_str(), "cannot remove the interface of a Docker endpoint");
         }
 
         // An endpoint gets a DNS server only while it has a record, so this comes last.
         self.end_services(id).await;
     }
 
-    async fn end_services(&self, id: &str) {
+    async fn end_services(&self, id: &EndpointId) {
         if let Some(ContainerServices { host, lifecycle }) = &self.containers {
-            lifecycle.send(TrackerEvent::EndpointLeft(EndpointId::new(id)));
-            host.dns.leave(id).await;
+            lifecycle.send(TrackerEvent::EndpointLeft(id.clone()));
+            host.dns.leave(id.as_str()).await;
         }
     }
 
@@ -303,7 +309,7 @@ impl<B: PluginBackend> Plugin<B> {
         }
 
         let answer = lifecycle.join(JoinRequest {
-            endpoint: EndpointId::new(&request.endpoint_id),
+            endpoint: request.endpoint_id.clone(),
             network_id: request.network_id.clone(),
             namespace_path: request.sandbox_key.clone(),
             has_namespace: namespace.is_some(),
@@ -322,7 +328,7 @@ impl<B: PluginBackend> Plugin<B> {
         // Type 1: directly connected, without a gateway.
         let routes = json!([{"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""}]);
         let routes = admission.has_multicast_route.then_some(routes);
-        let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
+        let name = plugin_pair::guest_end(&plugin_pair::port(request.endpoint_id.as_str()));
 
         Ok(json!({
             "Err": "",
@@ -335,17 +341,14 @@ impl<B: PluginBackend> Plugin<B> {
     }
 
     /// Handles `EndpointOperInfo`. Docker would ignore an error.
-    pub(super) async fn finish_endpoint(&self, id: &str) {
+    pub(super) async fn finish_endpoint(&self, id: &EndpointId) {
         if let Some(containers) = &self.containers {
-            containers
-                .lifecycle
-                .endpoint_info(EndpointId::new(id))
-                .await;
+            containers.lifecycle.endpoint_info(id.clone()).await;
         }
     }
 
     /// Handles `Leave`.
-    pub(super) async fn leave(&self, id: &str) {
+    pub(super) async fn leave(&self, id: &EndpointId) {
         self.end_services(id).await;
 
         if let Some(containers) = &self.containers {
@@ -354,7 +357,7 @@ impl<B: PluginBackend> Plugin<B> {
     }
 
     /// Returns whether a network has a multicast route. Docker is asked about an unknown one.
-    async fn multicast(&self, network: &str) -> Result<bool, PluginRefusal> {
+    async fn multicast(&self, network: &DockerNetworkId) -> Result<bool, PluginRefusal> {
         if let Some(multicast) = self.v2_multicast {
             return Ok(multicast);
         }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use weave_container_net::gwbridge;
 use weave_container_net::hosts_file::{self, HostsFileLines};
 use weave_container_net::plugin_pair::{self, PluginInterface};
+use weave_containers::{ContainerId, EndpointId};
 use weave_endpoints::on_host;
 use weave_host_net::device_names::GWBRIDGE;
 use weave_netlink::{NetError, Netlink, Netns, parse_mac, routes};
@@ -67,21 +68,26 @@ pub(crate) async fn complete(
 
 /// Confines the container with the full ID `id` to the addresses that Docker has recorded for it on
 /// `docker_gwbridge`. They replace those that were read in the starting container.
-pub(crate) async fn confine(host: &DockerHost, id: &str, ns: &Netns) -> Result<(), NetError> {
+pub(crate) async fn confine(
+    host: &DockerHost,
+    id: &ContainerId,
+    ns: &Netns,
+) -> Result<(), NetError> {
     let Some(port) = gwbridge::GwbridgePort::find(host.endpoints.netlink(), ns).await? else {
         return Ok(());
     };
 
+    let docker = host.engine()?;
     let path = format!("/networks/{}", GWBRIDGE);
     let described: Value =
-        client::get(&host.docker, &path)
+        client::get(docker, &path)
             .await
             .map_err(|error| NetError::NoDocker {
-                host: host.docker.clone(),
+                host: docker.to_string(),
                 reason: error.to_string(),
             })?;
 
-    let endpoint = &described["Containers"][id];
+    let endpoint = &described["Containers"][id.as_str()];
     let Some(mac) = endpoint["MacAddress"].as_str().and_then(parse_mac) else {
         // The container has left meanwhile.
         return Ok(());
@@ -97,7 +103,8 @@ pub(crate) async fn confine(host: &DockerHost, id: &str, ns: &Netns) -> Result<(
 }
 
 /// Removes the lines for an endpoint that has left its container from the hosts file.
-pub(super) async fn remove_from_hosts(host: &DockerHost, endpoint: &str) {
+pub(super) async fn remove_from_hosts(host: &DockerHost, endpoint: &EndpointId) {
+    let endpoint = endpoint.as_str();
     let port = plugin_pair::port(endpoint);
 
     for record in host.endpoints.records(|record| record.port == port).await {
@@ -118,9 +125,11 @@ pub(super) async fn remove_from_hosts(host: &DockerHost, endpoint: &str) {
 /// Corrects the line for one address in the hosts file of a starting container. Its first update
 /// reports a failure.
 pub(crate) fn correct_hosts_early(container: &DockerContainer, address: IpAddr) {
-    let _ = edit_hosts(container.hosts_file.as_deref(), &container.id, |lines| {
-        lines.unmap(address)
-    });
+    let _ = edit_hosts(
+        container.hosts_file.as_deref(),
+        container.id.as_str(),
+        |lines| lines.unmap(address),
+    );
 }
 
 fn correct_hosts(
@@ -132,14 +141,18 @@ fn correct_hosts(
         return;
     }
 
-    let edited = edit_hosts(container.hosts_file.as_deref(), &container.id, |lines| {
-        for address in interfaces
-            .iter()
-            .filter_map(|interface| interface.addresses.first())
-        {
-            lines.unmap(address.ip());
-        }
-    });
+    let edited = edit_hosts(
+        container.hosts_file.as_deref(),
+        container.id.as_str(),
+        |lines| {
+            for address in interfaces
+                .iter()
+                .filter_map(|interface| interface.addresses.first())
+            {
+                lines.unmap(address.ip());
+            }
+        },
+    );
 
     // A running container may have put anything into the file.
     if edited.is_ok() || trigger == FinishingTrigger::Join {

@@ -17,6 +17,7 @@ use super::PluginRefusal;
 use super::backend::PluginBackend;
 use super::driver::Plugin;
 use super::server::PluginRequest;
+use crate::EngineUrl;
 
 /// Time within which Docker creates the endpoint for an address that it has asked for.
 const UNTIL_ENDPOINT: Duration = Duration::from_secs(60);
@@ -160,11 +161,11 @@ impl AddressPool {
         self,
         backend: &impl PluginBackend,
         wanted: AddressChoice<'_>,
-        docker: &str,
+        docker: Option<&EngineUrl>,
     ) -> Result<IpNetwork, PluginRefusal> {
         let (subnet, range, docker) = match self {
             Self::V4(subnet, range) => (subnet, range, docker),
-            Self::V6(range) => (range.range(), range.range(), ""),
+            Self::V6(range) => (range.range(), range.range(), None),
         };
 
         let addr = match wanted {
@@ -342,8 +343,12 @@ impl<B: PluginBackend> Plugin<B> {
         {
             return Err(PluginRefusal::InUse(ip));
         }
-        pool.take(&self.backend, AddressChoice::Exact(ip), &self.docker)
-            .await
+        pool.take(
+            &self.backend,
+            AddressChoice::Exact(ip),
+            self.docker.as_ref(),
+        )
+        .await
     }
 
     async fn allocate(
@@ -353,7 +358,11 @@ impl<B: PluginBackend> Plugin<B> {
     ) -> Result<IpNetwork, PluginRefusal> {
         loop {
             let address = pool
-                .take(&self.backend, AddressChoice::AnyBut(excluded), &self.docker)
+                .take(
+                    &self.backend,
+                    AddressChoice::AnyBut(excluded),
+                    self.docker.as_ref(),
+                )
                 .await?;
             // The allocator doesn't know that another request is about to claim this one.
             if self.promised.add(address.ip()) {
@@ -366,11 +375,8 @@ impl<B: PluginBackend> Plugin<B> {
     pub(super) async fn release_address(
         &self,
         pool: AddressPool,
-        address: &str,
+        ip: IpAddr,
     ) -> Result<(), PluginRefusal> {
-        let Some(ip) = parse_address(address)? else {
-            return Ok(());
-        };
         if ip == pool.subnet().ip() || self.is_creating(pool) || self.is_reserved(pool, ip) {
             return Ok(());
         }

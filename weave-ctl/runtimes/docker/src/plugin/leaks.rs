@@ -62,7 +62,7 @@ impl Plugin<Endpoints> {
         });
 
         if !candidates.is_empty() {
-            let networks: Vec<Value> = client::get(&self.docker, "/networks").await?;
+            let networks: Vec<Value> = client::get(self.engine()?, "/networks").await?;
             let stand_ins = self
                 .backend
                 .ipv6_range()

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::Value;
 use weave_api_types::Notice;
+use weave_containers::DockerNetworkId;
 use weave_host_net::device_names::GWBRIDGE;
 use weave_types::address::Cidr;
 use weave_types::network::Networks;
 
 use super::options::{self, DockerNetworkKind, DockerNetworkRecord};
+use crate::EngineUrl;
 use crate::client::{self, DockerError};
 use crate::placement::{PROJECT_LABEL, SavedPlacement};
 
@@ -24,7 +26,7 @@ const BUILT_IN_POOLS: [(&str, u64); 2] = [("172.16.0.0/12", 16), ("192.168.0.0/1
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct ListedDockerNetwork {
-    pub(super) id: String,
+    pub(super) id: DockerNetworkId,
     pub(super) name: String,
     driver: String,
     scope: String,
@@ -36,7 +38,7 @@ pub(super) struct ListedDockerNetwork {
 }
 
 /// Returns all networks of the engine at `host`.
-pub(super) async fn list(host: &str) -> Result<Vec<ListedDockerNetwork>, DockerError> {
+pub(super) async fn list(host: &EngineUrl) -> Result<Vec<ListedDockerNetwork>, DockerError> {
     client::get(host, "/networks").await
 }
 
@@ -137,7 +139,7 @@ impl ListedDockerNetwork {
     /// Returns the record of the network. `drivers` are those of weave.
     pub(super) async fn describe(
         &self,
-        host: &str,
+        host: &EngineUrl,
         drivers: &[String],
         table: &Networks,
     ) -> Result<DockerNetworkRecord, DockerError> {
@@ -225,7 +227,11 @@ mod tests {
             ..ListedDockerNetwork::default()
         };
         let described = listed
-            .describe("", &["weave".to_owned()], &Networks::default())
+            .describe(
+                &EngineUrl::default_socket(),
+                &["weave".to_owned()],
+                &Networks::default(),
+            )
             .await;
         assert!(described.is_ok_and(|known| known.is_named()));
     }

@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use weave_api_types::Notice;
+use weave_containers::DockerNetworkId;
 use weave_process::problems;
 use weave_types::address::Cidr;
 use weave_types::network::{
@@ -139,7 +140,7 @@ impl<B: PluginBackend> Plugin<B> {
     /// Checks a new Docker network, and saves it.
     pub(super) fn add_network(
         &self,
-        id: &str,
+        id: &DockerNetworkId,
         mut known: DockerNetworkRecord,
     ) -> Result<(), PluginRefusal> {
         if matches!(
@@ -158,7 +159,7 @@ impl<B: PluginBackend> Plugin<B> {
         if let Some(Notice::NotIsolated(text)) = &notice {
             tracing::warn!(error = %text, "new Docker network");
         }
-        problems::set_notice(id, notice);
+        problems::set_notice(id.as_str(), notice);
 
         known.created = Some(Instant::now());
         self.networks.add(id, known);
@@ -168,8 +169,8 @@ impl<B: PluginBackend> Plugin<B> {
     }
 
     /// Handles `DeleteNetwork`.
-    pub(super) async fn delete_network(&self, id: &str) {
-        problems::set_notice(id, None);
+    pub(super) async fn delete_network(&self, id: &DockerNetworkId) {
+        problems::set_notice(id.as_str(), None);
         if let Some(DockerNetworkRecord {
             name: Some(name),
             held: Some(_),
@@ -194,7 +195,7 @@ impl<B: PluginBackend> Plugin<B> {
 
     /// Returns the subnet of the named network that a Docker network stands for, and makes sure
     /// that this host holds it. Returns `None` for a part of the default network.
-    pub(super) async fn settle(&self, id: &str) -> Result<Option<Cidr>, PluginRefusal> {
+    pub(super) async fn settle(&self, id: &DockerNetworkId) -> Result<Option<Cidr>, PluginRefusal> {
         if self
             .networks
             .get(id)
@@ -244,7 +245,7 @@ impl<B: PluginBackend> Plugin<B> {
 
     async fn hold(
         &self,
-        id: &str,
+        id: &DockerNetworkId,
         known: &DockerNetworkRecord,
         gateway: GatewayChoice,
     ) -> Result<Option<Cidr>, PluginRefusal> {
@@ -288,7 +289,7 @@ impl<B: PluginBackend> Plugin<B> {
         self.networks.change(id, |known| known.held = Some(subnet));
 
         // An earlier refusal no longer applies.
-        problems::set_notice(id, self.not_isolated(known));
+        problems::set_notice(id.as_str(), self.not_isolated(known));
 
         Ok(Some(subnet))
     }
@@ -297,7 +298,7 @@ impl<B: PluginBackend> Plugin<B> {
     /// for, and on no other.
     pub(super) async fn check_endpoint(
         &self,
-        id: &str,
+        id: &DockerNetworkId,
         addresses: &[Cidr],
     ) -> Result<(), PluginRefusal> {
         let may_be_named = addresses
@@ -324,7 +325,7 @@ impl<B: PluginBackend> Plugin<B> {
 
     /// Returns whether the plugin can query Docker's API.
     pub(crate) fn can_look_up(&self) -> bool {
-        !self.docker.is_empty() && self.v2_multicast.is_none()
+        self.docker.is_some() && self.v2_multicast.is_none()
     }
 
     /// Reads Docker's list of networks during a call from Docker, which is silent while it starts.
@@ -340,11 +341,11 @@ impl<B: PluginBackend> Plugin<B> {
     }
 
     /// Completes the saved networks from Docker's list. Returns the IDs in the list.
-    async fn learn(&self) -> Result<BTreeSet<String>, DockerError> {
+    async fn learn(&self) -> Result<BTreeSet<DockerNetworkId>, DockerError> {
         let removals = self.networks.removals();
         let table = self.backend.networks();
         let pool = table.pool();
-        let listed = listing::list(&self.docker).await?;
+        let listed = listing::list(self.engine()?).await?;
 
         let open_gateway = listed
             .iter()
@@ -363,7 +364,7 @@ impl<B: PluginBackend> Plugin<B> {
             }
 
             let mut described = network
-                .describe(&self.docker, &self.drivers, &table)
+                .describe(self.engine()?, &self.drivers, &table)
                 .await?;
             if saved.is_some() {
                 self.networks
@@ -460,7 +461,7 @@ impl<B: PluginBackend> Plugin<B> {
                     "containers cannot start on Docker's network {name}: {why}"
                 ))),
             };
-            problems::set_notice(&id, notice);
+            problems::set_notice(id.as_str(), notice);
         }
 
         has_refusal

@@ -17,9 +17,11 @@ use std::path::{Path, PathBuf};
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use weave_containers::{ContainerId, DockerNetworkId};
 use weave_types::address::{Cidr, IpNetwork};
 
 use super::options::MULTICAST;
+use crate::EngineUrl;
 use crate::client::{self, DockerError};
 
 /// Name of the network.
@@ -40,7 +42,7 @@ const CHOSEN: [&str; 6] = [
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct InspectedNetwork {
-    id: String,
+    id: DockerNetworkId,
     name: String,
     driver: String,
     internal: bool,
@@ -48,14 +50,14 @@ struct InspectedNetwork {
     #[serde(rename = "IPAM")]
     ipam: Value,
     /// Running containers by their IDs.
-    containers: Option<BTreeMap<String, Value>>,
+    containers: Option<BTreeMap<ContainerId, Value>>,
 }
 
 /// Running container on a network.
 #[derive(Debug)]
 pub struct ConnectedContainer {
     /// Full ID.
-    pub id: String,
+    pub id: ContainerId,
     /// Name, without a leading slash.
     pub name: String,
 }
@@ -67,7 +69,7 @@ impl InspectedNetwork {
             .flatten()
             .map(|(id, endpoint)| ConnectedContainer {
                 id: id.clone(),
-                name: endpoint["Name"].as_str().unwrap_or(id).to_owned(),
+                name: endpoint["Name"].as_str().unwrap_or(id.as_str()).to_owned(),
             })
             .collect()
     }
@@ -75,7 +77,8 @@ impl InspectedNetwork {
     /// Returns whether a container's `endpoint`, which is listed under `key`, refers to this
     /// network by a prefix of its ID.
     fn has_id(&self, key: &str, endpoint: &Value) -> bool {
-        self.id.starts_with(key) && network_id(endpoint).is_none_or(|id| id == self.id)
+        self.id.as_str().starts_with(key)
+            && network_id(endpoint).is_none_or(|id| id == self.id.as_str())
     }
 }
 
@@ -83,7 +86,7 @@ impl InspectedNetwork {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct NetworkUser {
-    id: String,
+    id: ContainerId,
     /// Names with a leading slash; only in a list.
     names: Vec<String>,
     network_settings: Value,
@@ -97,7 +100,7 @@ impl NetworkUser {
             .iter()
             .map(|name| name.trim_start_matches('/'))
             .find(|name| !name.contains('/'))
-            .unwrap_or(&self.id)
+            .unwrap_or(self.id.as_str())
     }
 
     /// Returns the settings for `network`, or for an earlier one with its name. Until its first
@@ -127,7 +130,7 @@ fn network_id(endpoint: &Value) -> Option<&str> {
 ///
 /// # Errors
 /// The reason why not.
-pub async fn check(host: &str) -> Result<(), DockerError> {
+pub async fn check(host: &EngineUrl) -> Result<(), DockerError> {
     client::get::<Value>(host, "/version").await.map(drop)
 }
 
@@ -135,18 +138,18 @@ pub async fn check(host: &str) -> Result<(), DockerError> {
 ///
 /// # Errors
 /// If the engine doesn't answer.
-pub async fn exists(host: &str) -> Result<bool, DockerError> {
+pub async fn exists(host: &EngineUrl) -> Result<bool, DockerError> {
     Ok(find(host).await?.is_some())
 }
 
-async fn find(host: &str) -> Result<Option<InspectedNetwork>, DockerError> {
+async fn find(host: &EngineUrl) -> Result<Option<InspectedNetwork>, DockerError> {
     match client::get(host, &format!("/networks/{NAME}")).await {
         Err(DockerError::NotFound(_)) => Ok(None),
         found => found.map(Some),
     }
 }
 
-async fn delete(host: &str, network: &InspectedNetwork) -> Result<(), DockerError> {
+async fn delete(host: &EngineUrl, network: &InspectedNetwork) -> Result<(), DockerError> {
     client::send(
         host,
         Method::DELETE,
@@ -157,7 +160,10 @@ async fn delete(host: &str, network: &InspectedNetwork) -> Result<(), DockerErro
 }
 
 /// Returns the containers that refer to the network, running or not.
-async fn users(host: &str, network: &InspectedNetwork) -> Result<Vec<NetworkUser>, DockerError> {
+async fn users(
+    host: &EngineUrl,
+    network: &InspectedNetwork,
+) -> Result<Vec<NetworkUser>, DockerError> {
     let mut all: Vec<NetworkUser> = client::get(host, "/containers/json?all=true").await?;
     all.retain(|container| container.endpoint(network).is_some());
     Ok(all)
@@ -212,17 +218,17 @@ pub(crate) enum WeaveNetworkProblem {
 /// Keeps the network as the daemon's options say.
 pub(crate) struct WeaveNetworkKeeper {
     /// Address of the engine.
-    host: String,
+    host: EngineUrl,
     /// Network driver and IPAM driver.
     driver: String,
     subnet: Cidr,
     run_dir: PathBuf,
     /// ID of the network to which the stopped containers have been connected.
-    known: Option<String>,
+    known: Option<DockerNetworkId>,
 }
 
 impl WeaveNetworkKeeper {
-    pub(crate) fn new(host: String, driver: String, subnet: Cidr, run_dir: PathBuf) -> Self {
+    pub(crate) fn new(host: EngineUrl, driver: String, subnet: Cidr, run_dir: PathBuf) -> Self {
         Self {
             host,
             driver,
@@ -315,7 +321,7 @@ impl WeaveNetworkKeeper {
             if user
                 .endpoint(network)
                 .and_then(network_id)
-                .is_none_or(|id| id == network.id)
+                .is_none_or(|id| id == network.id.as_str())
             {
                 continue;
             }
@@ -341,7 +347,11 @@ impl WeaveNetworkKeeper {
 
     /// Replaces the settings of a stopped container in one request, so that an interruption loses
     /// none.
-    async fn reconnect(&self, id: &str, network: &InspectedNetwork) -> Result<(), DockerError> {
+    async fn reconnect(
+        &self,
+        id: &ContainerId,
+        network: &InspectedNetwork,
+    ) -> Result<(), DockerError> {
         // The list of containers has no aliases.
         let container: NetworkUser =
             client::get(&self.host, &format!("/containers/{id}/json")).await?;
@@ -350,7 +360,7 @@ impl WeaveNetworkKeeper {
         };
 
         let chosen = Map::from_iter(CHOSEN.map(|key| (key.to_owned(), endpoint[key].clone())));
-        let request = json!({"Container": id, "EndpointConfig": chosen});
+        let request = json!({"Container": id.as_str(), "EndpointConfig": chosen});
         client::send(
             &self.host,
             Method::POST,
@@ -376,7 +386,7 @@ pub enum KeepFor {
 /// # Errors
 /// The engine's message.
 pub async fn remove(
-    host: &str,
+    host: &EngineUrl,
     driver: &str,
     keep_for: KeepFor,
 ) -> Result<Vec<ConnectedContainer>, DockerError> {
@@ -410,8 +420,8 @@ pub struct RemovedDockerNetwork {
 /// # Errors
 /// The engine's message.
 pub async fn remove_by_force(
-    host: &str,
-    id: &str,
+    host: &EngineUrl,
+    id: &DockerNetworkId,
 ) -> Result<Option<RemovedDockerNetwork>, DockerError> {
     let network: InspectedNetwork = match client::get(host, &format!("/networks/{id}")).await {
         Err(DockerError::NotFound(_)) => return Ok(None),

@@ -11,6 +11,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::sync::{Notify, watch};
+use weave_containers::DockerNetworkId;
 use weave_types::address::{Address, Cidr};
 use weave_types::network;
 
@@ -155,7 +156,7 @@ pub(super) fn address(text: &str) -> Option<Address> {
 /// Docker networks by ID.
 #[derive(Debug, Default)]
 pub struct DockerNetworkStore {
-    networks: watch::Sender<BTreeMap<String, DockerNetworkRecord>>,
+    networks: watch::Sender<BTreeMap<DockerNetworkId, DockerNetworkRecord>>,
     /// Ranges smaller than a /24 from which Docker has asked for addresses, by the IDs of their
     /// pools.
     small_pools: watch::Sender<BTreeMap<String, Cidr>>,
@@ -179,7 +180,7 @@ impl DockerNetworkStore {
         }
     }
 
-    pub(crate) fn get(&self, id: &str) -> Option<DockerNetworkRecord> {
+    pub(crate) fn get(&self, id: &DockerNetworkId) -> Option<DockerNetworkRecord> {
         self.networks.borrow().get(id).cloned()
     }
 
@@ -209,11 +210,11 @@ impl DockerNetworkStore {
         pools.values().any(|pool| pool.range().contains(address))
     }
 
-    pub(crate) fn contains(&self, id: &str) -> bool {
+    pub(crate) fn contains(&self, id: &DockerNetworkId) -> bool {
         self.networks.borrow().contains_key(id)
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<String, DockerNetworkRecord> {
+    pub(crate) fn all(&self) -> BTreeMap<DockerNetworkId, DockerNetworkRecord> {
         self.networks.borrow().clone()
     }
 
@@ -230,7 +231,10 @@ impl DockerNetworkStore {
     }
 
     /// Returns the networks for which [`DockerNetworkRecord::has_pool`] holds.
-    pub(super) fn with_pool(&self, pool: AddressPool) -> BTreeMap<String, DockerNetworkRecord> {
+    pub(super) fn with_pool(
+        &self,
+        pool: AddressPool,
+    ) -> BTreeMap<DockerNetworkId, DockerNetworkRecord> {
         self.networks
             .borrow()
             .iter()
@@ -254,19 +258,23 @@ impl DockerNetworkStore {
 
     /// Returns the IDs of all networks.
     #[must_use]
-    pub fn ids(&self) -> Vec<String> {
+    pub fn ids(&self) -> Vec<DockerNetworkId> {
         self.networks.borrow().keys().cloned().collect()
     }
 
     /// Adds a network, unless it is known.
-    pub(super) fn add(&self, id: &str, known: DockerNetworkRecord) {
+    pub(super) fn add(&self, id: &DockerNetworkId, known: DockerNetworkRecord) {
         self.update(|networks| {
-            networks.entry(id.to_owned()).or_insert(known);
+            networks.entry(id.clone()).or_insert(known);
         });
     }
 
     /// Changes a network, if it is known.
-    pub(super) fn change(&self, id: &str, change: impl FnOnce(&mut DockerNetworkRecord)) {
+    pub(super) fn change(
+        &self,
+        id: &DockerNetworkId,
+        change: impl FnOnce(&mut DockerNetworkRecord),
+    ) {
         self.update(|networks| {
             if let Some(known) = networks.get_mut(id) {
                 change(known);
@@ -275,14 +283,14 @@ impl DockerNetworkStore {
     }
 
     /// Removes a network, and returns it.
-    pub(super) fn remove(&self, id: &str) -> Option<DockerNetworkRecord> {
+    pub(super) fn remove(&self, id: &DockerNetworkId) -> Option<DockerNetworkRecord> {
         self.removals.fetch_add(1, Ordering::SeqCst);
         let mut removed = None;
         self.update(|networks| removed = networks.remove(id));
         removed
     }
 
-    fn update(&self, act: impl FnOnce(&mut BTreeMap<String, DockerNetworkRecord>)) {
+    fn update(&self, act: impl FnOnce(&mut BTreeMap<DockerNetworkId, DockerNetworkRecord>)) {
         // The file is written under the lock, so that the last change is the last to be saved.
         self.networks.send_modify(|networks| {
             let before = networks.clone();
@@ -395,13 +403,14 @@ mod tests {
             held: "10.40.0.0/22".parse().ok(),
             ..DockerNetworkRecord::default()
         };
-        networks.add("a", known.clone());
-        networks.add("b", DockerNetworkRecord::default());
-        networks.remove("b");
-        networks.remove("c");
+        let [a, b, c] = ["a", "b", "c"].map(DockerNetworkId::new);
+        networks.add(&a, known.clone());
+        networks.add(&b, DockerNetworkRecord::default());
+        networks.remove(&b);
+        networks.remove(&c);
         let again = DockerNetworkStore::load(file.clone());
-        assert_eq!((again.get("a"), again.get("b")), (Some(known), None));
+        assert_eq!((again.get(&a), again.get(&b)), (Some(known), None));
         std::fs::write(&file, "nonsense").unwrap();
-        assert_eq!(DockerNetworkStore::load(file).get("a"), None);
+        assert_eq!(DockerNetworkStore::load(file).get(&a), None);
     }
 }

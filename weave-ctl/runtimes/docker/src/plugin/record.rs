@@ -8,14 +8,17 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use weave_os::file;
 
+use crate::{EngineUrl, NoEngine};
+
 /// File name in the run directory.
 const FILE_NAME: &str = "weave-plugin.json";
 
 /// Plugin of the latest daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginRecord {
-    /// Address of the Docker engine; empty if there is none.
-    pub docker: String,
+    /// Address of the Docker engine; `None` if there is none.
+    #[serde(with = "crate::empty_as_none")]
+    pub docker: Option<EngineUrl>,
     /// Driver of the Docker network `weave`; empty if there is none.
     pub driver: String,
     /// IPAM driver for the bridges of named networks; empty if there is none.
@@ -26,6 +29,14 @@ pub struct PluginRecord {
 }
 
 impl PluginRecord {
+    /// Returns the address of the engine, for a request that needs one.
+    ///
+    /// # Errors
+    /// If the daemon did not use Docker.
+    pub fn engine(&self) -> Result<&EngineUrl, NoEngine> {
+        self.docker.as_ref().ok_or(NoEngine)
+    }
+
     /// Reads the file. Returns `None` if it is missing or damaged.
     #[must_use]
     pub fn read(run_dir: &Path) -> Option<Self> {
@@ -68,7 +79,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(PluginRecord::read(dir.path()), None);
         let record = PluginRecord {
-            docker: "unix:///d".to_owned(),
+            docker: EngineUrl::new("unix:///d"),
             driver: "weavemesh".to_owned(),
             bridge_ipam: "weave".to_owned(),
             sockets: vec!["/s".into()],
@@ -78,6 +89,14 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         fs::write(dir.path().join(FILE_NAME), "{}").unwrap();
         assert_eq!(PluginRecord::read(dir.path()), None);
+    }
+
+    #[test]
+    fn no_engine_is_saved_as_an_empty_string() {
+        let text = r#"{"docker":"","driver":"","bridge_ipam":"","sockets":[]}"#;
+        let record: PluginRecord = serde_json::from_str(text).unwrap();
+        assert_eq!(record.docker, None);
+        assert_eq!(serde_json::to_string(&record).unwrap(), text);
     }
 
     #[test]

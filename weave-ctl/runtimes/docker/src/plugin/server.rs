@@ -16,11 +16,12 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
+use weave_containers::{DockerNetworkId, EndpointId};
 
 use super::PluginRefusal;
 use super::backend::PluginBackend;
 use super::driver::{IpamDriver, NetworkDriver, Plugin};
-use super::ipam::AddressPool;
+use super::ipam::{AddressPool, parse_address};
 
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 /// Time after which Docker is told that a removal is done, even if that is unfinished. Docker holds
@@ -39,9 +40,9 @@ const MAX_SILENT_CHECKS: u32 = 8;
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct PluginRequest {
     #[serde(rename = "NetworkID")]
-    pub(super) network_id: String,
+    pub(super) network_id: DockerNetworkId,
     #[serde(rename = "EndpointID")]
-    pub(super) endpoint_id: String,
+    pub(super) endpoint_id: EndpointId,
     /// `Join`: path of the container's network namespace, which may not exist yet.
     pub(super) sandbox_key: String,
     /// `CreateEndpoint`: addresses that Docker has chosen.
@@ -312,7 +313,10 @@ async fn call<B: PluginBackend>(
                         .default_subnet()
                         .ok_or(PluginRefusal::NoAllocation)?,
                 )?;
-                plugin.release_address(pool, &address).await.map(done)?
+                if let Some(ip) = parse_address(&address)? {
+                    plugin.release_address(pool, ip).await?;
+                }
+                json!({})
             }
             _ => return Ok(None),
         },

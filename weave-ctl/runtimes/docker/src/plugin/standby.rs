@@ -2,6 +2,7 @@
 //! removals succeed, creations are refused with a reason.
 
 use weave_container_net::plugin_pair;
+use weave_containers::EndpointId;
 use weave_endpoints::Error;
 use weave_firewall::policy_table;
 use weave_netlink::Netlink;
@@ -29,11 +30,11 @@ impl PluginBackend for StandbyBackend {
         Ok(())
     }
 
-    async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {
-        self.0.add(PendingRemoval::Endpoint(id.to_owned())).await;
+    async fn delete_endpoint(&self, id: &EndpointId) -> Result<(), Error> {
+        self.0.add(PendingRemoval::Endpoint(id.clone())).await;
 
         let nl = Netlink::current().await?;
-        let Some(link) = nl.find_link(&plugin_pair::port(id)).await? else {
+        let Some(link) = nl.find_link(&plugin_pair::port(id.as_str())).await? else {
             return Ok(());
         };
         nl.delete(&link).await?;

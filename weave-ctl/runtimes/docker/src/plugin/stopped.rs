@@ -10,13 +10,16 @@ use weave_endpoints::EndpointContainer;
 use super::listing;
 use super::options::{DockerNetworkStore, FILE_NAME};
 use crate::image::{BoundedImageConfig, ImageResponse};
-use crate::{DockerError, client, lookup};
+use crate::{DockerError, EngineUrl, client, lookup};
 
 /// Returns the ID, name and labels of each such container of the engine at `host`.
 ///
 /// # Errors
 /// The engine's message, or the reason why there is no answer.
-pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<EndpointContainer>, DockerError> {
+pub async fn list(
+    host: &EngineUrl,
+    data_dir: &Path,
+) -> Result<Vec<EndpointContainer>, DockerError> {
     let ours = DockerNetworkStore::load(data_dir.join(FILE_NAME)).ids();
     if ours.is_empty() {
         return Ok(Vec::new());
@@ -47,7 +50,7 @@ pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<EndpointContainer>,
     for mut found in stopped {
         found.image = images.get(&found.image_id).cloned();
         let mut container = EndpointContainer {
-            id: found.id.clone(),
+            id: found.id.to_string(),
             name: found.name.clone(),
             ..EndpointContainer::default()
         };

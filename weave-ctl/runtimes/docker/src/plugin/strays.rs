@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use weave_api_types::Notice;
 use weave_container_net::docker_veth;
 use weave_container_net::plugin_pair;
+use weave_containers::{DockerNetworkId, EndpointId};
 use weave_endpoints::{Endpoints, Error, Record, Runtime};
 use weave_node::RequestError;
 use weave_process::problems;
@@ -36,7 +37,7 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 struct RunningEndpoint {
     container: String,
     network_name: String,
-    network_id: String,
+    network_id: DockerNetworkId,
     address: Cidr,
 }
 
@@ -45,7 +46,7 @@ fn text(value: &Value) -> String {
 }
 
 /// Returns the endpoints in Docker's list of containers, by their IDs.
-fn members(containers: &[Value]) -> BTreeMap<String, RunningEndpoint> {
+fn members(containers: &[Value]) -> BTreeMap<EndpointId, RunningEndpoint> {
     let mut all = BTreeMap::new();
 
     for container in containers {
@@ -65,10 +66,10 @@ fn members(containers: &[Value]) -> BTreeMap<String, RunningEndpoint> {
                     .trim_start_matches('/')
                     .to_owned(),
                 network_name: name.clone(),
-                network_id: text(&endpoint["NetworkID"]),
+                network_id: DockerNetworkId::new(text(&endpoint["NetworkID"])),
                 address,
             };
-            all.insert(text(&endpoint["EndpointID"]), member);
+            all.insert(EndpointId::new(text(&endpoint["EndpointID"])), member);
         }
     }
 
@@ -98,7 +99,7 @@ impl Plugin<Endpoints> {
     /// `cut_off` has the IDs of the endpoints that `doctor` reports.
     async fn check_members(
         &self,
-        cut_off: &mut BTreeSet<String>,
+        cut_off: &mut BTreeSet<EndpointId>,
         unused: &mut UnusedAddresses,
     ) -> Result<(), PluginRefusal> {
         if self.networks.ids().is_empty() {
@@ -112,11 +113,11 @@ impl Plugin<Endpoints> {
             self.look_up().await?;
         }
 
-        let containers: Vec<Value> = client::get(&self.docker, "/containers/json").await?;
+        let containers: Vec<Value> = client::get(self.engine()?, "/containers/json").await?;
         let mut members = members(&containers);
         self.rename_bridged(&mut members);
         for gone in cut_off.extract_if(.., |id| !members.contains_key(id)) {
-            problems::set_notice(&gone, None);
+            problems::set_notice(gone.as_str(), None);
         }
 
         let owners = self.backend.control().owners().await.map_err(Error::from)?;
@@ -148,21 +149,21 @@ impl Plugin<Endpoints> {
             let text = format!(
                 "container {container} is cut off from Docker's network {network_name}, and must be created again: {why}"
             );
-            problems::set_notice(id, Some(Notice::NotAttached(text)));
+            problems::set_notice(id.as_str(), Some(Notice::NotAttached(text)));
         }
 
         self.release_leaked(&containers, unused).await
     }
 
     /// Gives the endpoints on Docker's bridges the IDs that their ports have.
-    fn rename_bridged(&self, members: &mut BTreeMap<String, RunningEndpoint>) {
+    fn rename_bridged(&self, members: &mut BTreeMap<EndpointId, RunningEndpoint>) {
         for (id, member) in std::mem::take(members) {
             let is_bridged = self
                 .networks
                 .get(&member.network_id)
                 .is_some_and(|known| known.is_bridge());
             let id = if is_bridged {
-                docker_veth::endpoint_id(member.address.addr.into())
+                EndpointId::new(docker_veth::endpoint_id(member.address.addr.into()))
             } else {
                 id
             };
@@ -174,7 +175,7 @@ impl Plugin<Endpoints> {
     /// is no reason. `owned` has the addresses that are allocated on this host.
     async fn fault(
         &self,
-        id: &str,
+        id: &EndpointId,
         member: &RunningEndpoint,
         owned: &BTreeSet<Address>,
     ) -> Option<PluginRefusal> {
@@ -204,7 +205,7 @@ impl Plugin<Endpoints> {
 
         // Docker releases an address after its endpoint, so the lock keeps the claim from outliving
         // both.
-        let slot = self.backend.lock(&plugin_pair::port(id)).await;
+        let slot = self.backend.lock(&plugin_pair::port(id.as_str())).await;
         if slot.record().is_some() {
             let claimed = timeout(CLAIM_TIMEOUT, self.backend.claim(address)).await;
             if !matches!(claimed, Ok(Err(PluginRefusal::Allocator(_)))) {

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use weave_endpoints::Endpoints;
 use weave_types::address::{Address, Cidr};
 
-use crate::internals;
+use crate::{EngineUrl, internals};
 
 /// Time limit for the search. An engine that is starting answers no requests, but asks for
 /// addresses.
@@ -19,9 +19,14 @@ const LIMIT: Duration = Duration::from_millis(700);
 
 /// Returns the address in `range` that waits for the container which the engine at `docker` is
 /// starting.
-pub(super) async fn address(endpoints: &Endpoints, docker: &str, range: Cidr) -> Option<Address> {
+pub(super) async fn address(
+    endpoints: &Endpoints,
+    docker: Option<&EngineUrl>,
+    range: Cidr,
+) -> Option<Address> {
+    let docker = docker?;
     let awaited = endpoints.awaited_names(range);
-    if docker.is_empty() || awaited.is_empty() {
+    if awaited.is_empty() {
         return None;
     }
 

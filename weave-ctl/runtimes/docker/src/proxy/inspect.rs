@@ -2,6 +2,7 @@
 //! (control.md 4.3, "inspect"). No I/O.
 
 use serde::Deserialize;
+use weave_containers::ContainerId;
 use weave_types::address::Ipv6Network;
 
 use super::ProxyFailure;
@@ -43,7 +44,7 @@ impl InspectTarget {
     pub(crate) fn process(
         self,
         response: &RawJsonObject,
-    ) -> Result<Option<(String, u32)>, ProxyFailure> {
+    ) -> Result<Option<(ContainerId, u32)>, ProxyFailure> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct ProcessIdState {
@@ -61,7 +62,7 @@ impl InspectTarget {
         let state: ProcessIdState = serde_json::from_str(state.get())?;
         // The process ID may belong to an earlier run of the container.
         let pid = u32::try_from(state.pid).unwrap_or_default();
-        Ok(Some((container.text("Id")?, pid)))
+        Ok(Some((ContainerId::new(container.text("Id")?), pid)))
     }
 
     /// Returns the response with the address filled in, or `None` if it describes no container.
@@ -123,7 +124,7 @@ mod tests {
             let response = RawJsonObject::parse(sent.as_bytes()).unwrap().unwrap();
             assert_eq!(
                 inspected.process(&response).unwrap(),
-                Some(("abc".to_owned(), 4711))
+                Some((ContainerId::new("abc"), 4711))
             );
             let got = inspected.rewrite(response, &address()).unwrap().unwrap();
             assert_eq!(serde_json::to_string(&got).unwrap(), expected);

@@ -135,9 +135,9 @@ impl Proxy {
     async fn exec_create(
         &self,
         request: Request<Incoming>,
-        id: &str,
+        name_or_id: &str,
     ) -> Result<UpstreamRequest, ProxyFailure> {
-        let container = self.docker.container(id).await?;
+        let container = self.docker.container(name_or_id).await?;
         let requested = container.requested_addresses(self.settings.default_ipalloc);
         if !container.has_wait_mount || requested.is_err() {
             return Ok(unchanged(request));
@@ -149,9 +149,9 @@ impl Proxy {
     async fn start(
         &self,
         request: Request<Incoming>,
-        id: &str,
+        name_or_id: &str,
     ) -> Result<(UpstreamRequest, AfterResponse), ProxyFailure> {
-        let container = self.docker.container(id).await?;
+        let container = self.docker.container(name_or_id).await?;
         if !container.uses_wait_program() {
             return Ok((unchanged(request), AfterResponse::Nothing));
         }

@@ -68,9 +68,12 @@ impl EngineAddress {
     }
 
     /// Inspects a container, given its name, ID or the beginning of its ID.
-    pub(super) async fn container(&self, id: &str) -> Result<DockerContainer, ProxyFailure> {
-        let path = format!("/containers/{}/json", escape(id));
-        self.get(&path, ProxyFailure::NoContainer(id.to_owned()))
+    pub(super) async fn container(
+        &self,
+        name_or_id: &str,
+    ) -> Result<DockerContainer, ProxyFailure> {
+        let path = format!("/containers/{}/json", escape(name_or_id));
+        self.get(&path, ProxyFailure::NoContainer(name_or_id.to_owned()))
             .await
     }
 

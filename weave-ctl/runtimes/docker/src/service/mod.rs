@@ -22,12 +22,12 @@ use weave_containers::TrackerEvent;
 use weave_endpoints::Endpoints;
 use weave_types::paths::Paths;
 
-use crate::DockerError;
 use crate::lifecycle::{DockerHost, EngineFollower, Lifecycle, LifecycleHandle};
 use crate::options::{PluginOptions, ProxyOptions, driver_name};
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::driver::ContainerServices;
 use crate::plugin::network::WeaveNetworkKeeper;
+use crate::{DockerError, EngineUrl};
 
 /// Time limit for the first reply of Docker.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,8 +35,8 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Launch options that concern Docker.
 #[derive(Clone, Debug)]
 pub struct DockerSettings {
-    /// Address of the Docker engine; empty if Docker is not used.
-    pub api: String,
+    /// Address of the Docker engine; `None` if Docker is not used.
+    pub api: Option<EngineUrl>,
     /// Network plugins; `None` if they are disabled.
     pub plugin: Option<PluginOptions>,
     /// API proxy, and options for the containers that it attaches.
@@ -82,7 +82,7 @@ pub struct RunningDockerServices {
 
 /// Checks that Docker answers within a time limit. A slow start of Docker is not a problem that
 /// `weave status` should show.
-async fn check_docker(api: &str, limit: Duration) -> Result<(), DockerError> {
+async fn check_docker(api: &EngineUrl, limit: Duration) -> Result<(), DockerError> {
     let answer = tokio::time::timeout(limit, crate::plugin::network::check(api)).await;
     answer.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned())))
 }
@@ -174,7 +174,7 @@ impl PreparedDockerServices {
         // As a managed plugin, the daemon leaves the network `weave` and DNS to Docker.
         let plugin = settings.plugin.as_ref();
         let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
-        let follows_docker = !settings.api.is_empty();
+        let follows_docker = settings.api.is_some();
         let container_dns = ContainerDns::new(legacy.and(dns), follows_docker);
 
         let host = Arc::new(DockerHost::new(
@@ -211,9 +211,10 @@ impl PreparedDockerServices {
         }
 
         let (network_checked, first_check) = oneshot::channel();
-        if follows_docker {
+        if let Some(docker) = &settings.api {
             let keeper = legacy.and_then(|options| network_keeper(settings, options, &endpoints));
-            let follower = EngineFollower::new(Arc::clone(&host), lifecycle.clone());
+            let follower =
+                EngineFollower::new(Arc::clone(&host), docker.clone(), lifecycle.clone());
             running.follower = Some(tokio::spawn(follower.run(keeper, network_checked)));
         }
 
@@ -251,7 +252,7 @@ fn network_keeper(
     let driver = driver_name(Some(options.mesh_socket.as_deref()?));
 
     Some(WeaveNetworkKeeper::new(
-        settings.api.clone(),
+        settings.api.clone()?,
         driver,
         subnet,
         settings.paths.run_dir.clone(),

@@ -72,11 +72,11 @@ pub(super) async fn check(settings: &DockerSettings) -> anyhow::Result<()> {
         .plugin
         .as_ref()
         .is_some_and(|plugin| plugin.asked && plugin.v2_multicast.is_none());
-    if !needs_docker || settings.api.is_empty() {
+    let Some(api) = settings.api.as_ref().filter(|_| needs_docker) else {
         return Ok(());
-    }
+    };
 
-    match check_docker(&settings.api, DOCKER_TIMEOUT).await {
+    match check_docker(api, DOCKER_TIMEOUT).await {
         Err(why) if settings.managed => {
             tracing::warn!(
                 error = %why,
@@ -226,8 +226,8 @@ async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
     loop {
         weave_process::ticks::wait(BACKLOG_INTERVAL).await;
         plugin.catch_up().await;
-        if has_refused && !plugin.docker.is_empty() {
-            has_refused = !restarter.run(&plugin.docker).await.unwrap_or(false);
+        if has_refused && let Some(docker) = &plugin.docker {
+            has_refused = !restarter.run(docker).await.unwrap_or(false);
         }
 
         // This comes last, so that Docker has time to record the container's failure.

@@ -16,6 +16,7 @@ use weave_host_net::bridge;
 use weave_netlink::{Netns, mac_text};
 
 use super::{DOCKER_TIMEOUT, DockerSettings, check_docker, is_awaited};
+use crate::EngineUrl;
 use crate::engine::EngineAddress;
 use crate::lifecycle::LifecycleHandle;
 use crate::options::ActivationMode;
@@ -32,6 +33,7 @@ const MAX_DELAY: Duration = Duration::from_secs(30);
 
 /// Proxy that has passed all checks but is not running yet.
 pub(super) struct PreparedProxy {
+    api: EngineUrl,
     engine: EngineAddress,
     directories: WaitDirectories,
     tls: Option<TlsAcceptor>,
@@ -46,11 +48,10 @@ pub(super) async fn prepare(
     settings: &DockerSettings,
     inherited: Vec<InheritedSocket>,
 ) -> anyhow::Result<Option<PreparedProxy>> {
-    let api = &settings.api;
     let is_requested = settings.proxy.run == ActivationMode::Asked;
-    if api.is_empty() {
+    let Some(api) = &settings.api else {
         return Ok(None);
-    }
+    };
 
     // Prepared even without a proxy, for containers of an earlier run.
     let directories =
@@ -65,7 +66,7 @@ pub(super) async fn prepare(
     // At a restart or a boot, the network must come back even if the proxy cannot.
     let is_required = is_requested && !settings.managed;
     let tls = settings.proxy.tls.as_ref().map(acceptor).transpose();
-    let engine = EngineAddress::parse(api)
+    let engine = EngineAddress::parse(api.as_str())
         .with_context(|| format!("{api} is not a unix:// or tcp:// address"));
     let directories =
         directories.map_err(|error| anyhow!("Could not find the weavewait volume: {error}"));
@@ -111,6 +112,7 @@ pub(super) async fn prepare(
     };
 
     Ok(Some(PreparedProxy {
+        api: api.clone(),
         engine,
         directories,
         tls,
@@ -191,7 +193,7 @@ impl PreparedProxy {
                 Some(listening) => listening,
                 None => tokio::select! {
                     () = &mut stop => return,
-                    listening = wait_for_docker(&settings, &proxy.docker, &self.inherited) => listening,
+                    listening = wait_for_docker(&settings, &self.api, &proxy.docker, &self.inherited) => listening,
                 },
             };
             addresses.send_replace(Some(listening.addresses.clone()));
@@ -204,6 +206,7 @@ impl PreparedProxy {
 /// Waits until Docker is available and the listeners are open.
 async fn wait_for_docker(
     settings: &DockerSettings,
+    api: &EngineUrl,
     engine: &EngineAddress,
     inherited: &[InheritedSocket],
 ) -> ProxyListeners {
@@ -211,12 +214,12 @@ async fn wait_for_docker(
     let mut logged = None;
 
     loop {
-        let why = match check_docker(&settings.api, DOCKER_TIMEOUT).await {
+        let why = match check_docker(api, DOCKER_TIMEOUT).await {
             Ok(()) => match listen(settings, engine, inherited).await {
                 Ok(listening) => return listening,
                 Err(error) => format!("{error:#}"),
             },
-            Err(why) => format!("no Docker at {}: {why}", settings.api),
+            Err(why) => format!("no Docker at {api}: {why}"),
         };
 
         if logged.as_ref() != Some(&why) {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use weave_http::Listener;
 use weave_sockets::SocketKey;
 
+use crate::EngineUrl;
 use crate::inspect::DockerContainer;
 use crate::lookup::{self, ContainerSelection};
 use crate::options::{MESH_SOCKET, SOCKET};
@@ -50,7 +51,7 @@ pub fn bridge_names(data_dir: &Path) -> Vec<String> {
 
 /// Returns whether a running container of the engine at `host` was started with a `--dns` that
 /// `is_wanted` accepts. An engine that can't be reached has none.
-pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
+pub async fn uses_nameserver(host: &EngineUrl, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
     // A request would make systemd start an engine that the user has stopped.
     if !is_engine_running() {
         return false;
@@ -60,7 +61,7 @@ pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -
         .await
         .unwrap_or_default()
     {
-        if let Ok(container) = lookup::inspect_alone(host, &id).await
+        if let Ok(container) = lookup::inspect_alone(host, id.as_str()).await
             && has_nameserver(&container, &is_wanted)
         {
             return true;
@@ -73,7 +74,7 @@ pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -
 /// Describes what the containers of the proxy, of `weave dns-args`, of Compose projects and of
 /// sandboxes lose without weave. `is_ours` accepts the addresses of weave's DNS server. An engine
 /// that can't be reached has no containers.
-pub async fn container_losses(host: &str, is_ours: impl Fn(Ipv4Addr) -> bool) -> Vec<String> {
+pub async fn container_losses(host: &EngineUrl, is_ours: impl Fn(Ipv4Addr) -> bool) -> Vec<String> {
     let mut losses = Vec::new();
     if !is_engine_running() {
         return losses;
@@ -83,7 +84,7 @@ pub async fn container_losses(host: &str, is_ours: impl Fn(Ipv4Addr) -> bool) ->
         .await
         .unwrap_or_default()
     {
-        if let Ok(container) = lookup::inspect_alone(host, &id).await {
+        if let Ok(container) = lookup::inspect_alone(host, id.as_str()).await {
             losses.extend(describe_loss(&container, &is_ours));
             losses.extend(project_loss(&container));
             if container.running && container.labels.contains_key(weave_policy::sandbox::LABEL) {
@@ -182,7 +183,7 @@ pub async fn serve(
         Arc::new(Plugin {
             backend: StandbyBackend(Backlog::new(&data_dir)),
             backlog: Backlog::new(&data_dir),
-            docker: String::new(),
+            docker: None,
             drivers: Vec::new(),
             networks: Arc::new(DockerNetworkStore::load(data_dir.join(FILE_NAME))),
             changes: Default::default(),

@@ -56,9 +56,9 @@ impl ExistingDockerNetwork {
         &self,
         plugin: &PluginRecord,
     ) -> Result<Vec<String>, DockerError> {
-        let users = users(&plugin.docker, &self.network).await?;
+        let users = users(plugin.engine()?, &self.network).await?;
         if users.is_empty() {
-            delete(&plugin.docker, &self.network).await?;
+            delete(plugin.engine()?, &self.network).await?;
         }
 
         Ok(users.iter().map(|user| user.name().to_owned()).collect())
@@ -74,7 +74,7 @@ pub async fn find(
     name: &str,
 ) -> Result<Option<ExistingDockerNetwork>, DockerError> {
     // A request for one network would also take a name such as `db` for the beginning of an ID.
-    let all: Vec<ExistingDockerNetwork> = client::get(&plugin.docker, "/networks").await?;
+    let all: Vec<ExistingDockerNetwork> = client::get(plugin.engine()?, "/networks").await?;
     Ok(all
         .into_iter()
         .find(|existing| existing.network.name == name))
@@ -106,7 +106,7 @@ pub async fn create(plugin: &PluginRecord, created: &CreatedNetwork) -> Result<(
     });
 
     client::send(
-        &plugin.docker,
+        plugin.engine()?,
         Method::POST,
         "/networks/create",
         Some(&request),

@@ -10,11 +10,13 @@ use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use weave_containers::{DockerNetworkId, EndpointId};
 use weave_process::problems;
 use weave_types::address::{Address, Cidr};
 use weave_types::network::{Network, NetworkSpec};
 
 use super::*;
+use crate::EngineUrl;
 use crate::plugin::backlog::Backlog;
 use crate::plugin::driver::DriverScope;
 use crate::plugin::options::{DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore};
@@ -68,7 +70,7 @@ impl PluginBackend for RecordingBackend {
         &self,
         range: Cidr,
         _: BTreeSet<Address>,
-        _: &str,
+        _: Option<&EngineUrl>,
     ) -> Result<Cidr, PluginRefusal> {
         self.record(format!("allocate {range}"));
         Ok(range)
@@ -79,7 +81,7 @@ impl PluginBackend for RecordingBackend {
         Err(PluginRefusal::NoAllocation)
     }
 
-    async fn delete_endpoint(&self, _: &str) -> Result<(), weave_endpoints::Error> {
+    async fn delete_endpoint(&self, _: &EndpointId) -> Result<(), weave_endpoints::Error> {
         Ok(())
     }
 }
@@ -88,7 +90,7 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
     let plugin = Arc::new(Plugin {
         backend,
         backlog: Backlog::new("/nonexistent".as_ref()),
-        docker: String::new(),
+        docker: None,
         drivers: vec!["weave".to_owned(), "weavemesh".to_owned()],
         networks: Arc::new(DockerNetworkStore::default()),
         changes: Default::default(),
@@ -414,12 +416,13 @@ async fn a_fault_is_cleared_as_soon_as_the_network_is_held() {
         subnets: vec!["10.64.0.0/24".parse().unwrap()],
         ..DockerNetworkRecord::default()
     };
-    plugin.networks.add("repaired", known);
+    let id = DockerNetworkId::new("repaired");
+    plugin.networks.add(&id, known);
 
     let fault = weave_api_types::Notice::FaultyNetwork("shop was refused".to_owned());
     problems::set_notice("repaired", Some(fault.clone()));
 
-    plugin.settle("repaired").await.unwrap();
+    plugin.settle(&id).await.unwrap();
     assert!(!problems::all().contains(&problems::Problem::Notice(fault)));
 }
 
@@ -433,7 +436,8 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
         name: Some("granted".to_owned()),
         ..DockerNetworkRecord::default()
     };
-    plugin.networks.add("granted", known);
+    let id = DockerNetworkId::new("granted");
+    plugin.networks.add(&id, known);
 
     let wait_reported = async |expected| {
         while format!("{:?}", problems::all()).contains("network granted") != expected {
@@ -444,7 +448,7 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
         wait_reported(true).await;
         plugin
             .networks
-            .change("granted", |known| known.kind = DockerNetworkKind::Default);
+            .change(&id, |known| known.kind = DockerNetworkKind::Default);
         wait_reported(false).await;
     };
 
@@ -461,8 +465,8 @@ fn networks_are_described_by_name_and_id() {
         name: Some("shop".to_owned()),
         ..DockerNetworkRecord::default()
     };
-    networks.add("0123456789abcdef", named);
-    networks.add("f1", DockerNetworkRecord::default());
+    networks.add(&DockerNetworkId::new("0123456789abcdef"), named);
+    networks.add(&DockerNetworkId::new("f1"), DockerNetworkRecord::default());
 
     assert_eq!(networks.descriptions(), ["shop (0123456789ab)", "f1"]);
 }
